@@ -13,7 +13,7 @@ const PATH_PREFIX: &str = "/evenkeel.";
 enum Kind {
     /// Refused by its header while too many calls are in flight.
     Bounded,
-    /// Its credentials are checked again as it goes on, and its request takes from the budget of streams.
+    /// An application's stream. Its request takes from the budget of streams.
     StaysOpen,
     /// Only its handler limits it.
     Plain,
@@ -84,9 +84,14 @@ pub(crate) fn grpc_need(path: &str) -> Need {
     }
 }
 
-/// Whether a call stays open, and has its credentials checked again as it goes on.
+/// Whether a call is an application's stream.
 pub(crate) fn stays_open(path: &str) -> bool {
     is_of_kind(path, Kind::StaysOpen)
+}
+
+/// Whether a call needs to learn that its token is revoked. Every call that is not known to be short does.
+pub(crate) fn may_be_long(path: &str) -> bool {
+    !is_bounded(path)
 }
 
 /// Whether a call is refused by its header under overload.

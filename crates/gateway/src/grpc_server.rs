@@ -155,7 +155,7 @@ where
     IO: AsyncRead + AsyncWrite + Connected<ConnectInfo = Arc<Connection>> + Unpin + Send + 'static,
 {
     let mut connections = Box::pin(connections);
-    let guard = GrpcGuard::new(security.guard(), access::grpc_need).with_admissions(access::stays_open);
+    let guard = GrpcGuard::new(security.guard(), access::grpc_need).with_admissions(access::may_be_long);
     let routes = guard.layer(TraceLayer::new(trace_names::grpc).layer(routes.prepare()));
     let server = Server::builder()
         .max_concurrent_streams(Some(STREAMS_PER_CONNECTION_MAX))

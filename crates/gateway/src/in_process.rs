@@ -96,6 +96,11 @@ impl InProcess {
         Ok(Servers::without_monitoring(serving, stopping).stop(&wired).await?)
     }
 
+    /// Its guard and its revoked tokens. It does not reload their files.
+    pub fn security(&self) -> &Security {
+        &self.security
+    }
+
     /// The service that clients call.
     pub fn records(&self) -> &impl Records {
         &*self.wired.records

@@ -56,6 +56,7 @@ mod reflection;
 mod refusals;
 mod request_counts;
 mod restore_gate;
+mod revocation;
 mod rights;
 mod stale_readers;
 mod topology;

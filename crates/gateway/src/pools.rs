@@ -117,6 +117,7 @@ impl PoolsService {
         let topology = self.records.router.topology.clone();
         isolation.admit().await?;
         let changes = or_refusal(self.pools.watch(&request.get_ref().pool)).await?;
+        let revocation = rights.revocation();
         // A message is charged until the connection asks for the next one.
         let pools = stream::try_unfold((changes, watcher, None), move |(mut changes, watcher, sent)| {
             drop(sent);
@@ -135,7 +136,7 @@ impl PoolsService {
                 Ok::<_, Status>(Some((pool, (changes, watcher, unsent))))
             }
         });
-        Ok(Response::new(isolation.ending(pools.boxed()).boxed()))
+        Ok(Response::new(isolation.ending(revocation.ending(pools.boxed())).boxed()))
     }
 
     /// Holds a large assignment against the budget of unread responses, and notes a refusal at a limit.

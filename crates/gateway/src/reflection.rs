@@ -12,8 +12,8 @@ use evenkeel_protocol::FILE_DESCRIPTOR_SET;
 use evenkeel_transport::Connection;
 use futures::channel::mpsc::{self, UnboundedSender};
 use futures::future::{BoxFuture, ok};
-use futures::{FutureExt, TryFutureExt};
-use http_body_util::{BodyExt, StreamBody};
+use futures::{FutureExt, StreamExt, TryFutureExt};
+use http_body_util::{BodyStream, StreamBody};
 use hyper::body::{Body as _, Frame};
 use tonic::Status;
 use tonic::body::Body;
@@ -28,6 +28,7 @@ use crate::admission::responses::ResponseBudget;
 use crate::admission::usage::Usage;
 use crate::health::HEALTH_NAMES;
 use crate::limit::REFLECTION_STREAMS;
+use crate::revocation::Revocation;
 
 /// Most streams open at once. k6 leaves its streams open, so each counts until its request times out.
 const STREAMS_MAX: usize = 1_024;
@@ -100,7 +101,11 @@ where
         };
         let connection = request.extensions().get().cloned();
         let stream = OpenStream { responses: self.responses.clone(), connection, _permit: permit };
-        self.service.call(request).map_ok(|response| response.map(|body| stream.read_ahead(body))).boxed()
+        let revocation = Revocation::of(request.extensions());
+        self.service
+            .call(request)
+            .map_ok(|response| response.map(|body| stream.read_ahead(body, revocation)))
+            .boxed()
     }
 }
 
@@ -113,20 +118,26 @@ struct OpenStream {
 
 impl OpenStream {
     /// The same body, read whether or not the client reads.
-    fn read_ahead(self, body: Body) -> Body {
+    fn read_ahead(self, body: Body, revocation: Revocation) -> Body {
         // An error has its status in the headers, which must end the stream.
         if body.is_end_stream() {
             return body;
         }
         // The budget bounds this queue.
         let (queue, queued) = mpsc::unbounded();
-        tokio::spawn(self.forward(body, queue));
+        tokio::spawn(self.forward(body, revocation, queue));
         Body::new(StreamBody::new(queued))
     }
 
-    async fn forward(self, mut body: Body, queue: UnboundedSender<Result<Frame<Bytes>, Status>>) {
-        while let Some(frame) = body.frame().await {
-            let frame = frame.and_then(|frame| self.charge(frame));
+    async fn forward(
+        self,
+        body: Body,
+        revocation: Revocation,
+        queue: UnboundedSender<Result<Frame<Bytes>, Status>>,
+    ) {
+        let mut frames = revocation.ending(BodyStream::new(body));
+        while let Some(frame) = frames.next().await {
+            let frame = frame.and_then(|frame| self.charge(frame)).or_else(trailers);
             let is_last = !frame.as_ref().is_ok_and(Frame::is_data);
             if queue.unbounded_send(frame).is_err() || is_last {
                 return;
@@ -134,16 +145,17 @@ impl OpenStream {
         }
     }
 
-    /// Ties a permit to the frame's data. If there is none, trailers with the refusal replace the frame.
+    /// Ties a permit to the frame's data. Fails if there is none.
     fn charge(&self, frame: Frame<Bytes>) -> Result<Frame<Bytes>, Status> {
         let Some(data) = frame.data_ref() else { return Ok(frame) };
-        match self.responses.acquire(data.len() + ENCODER_BYTES, self.connection.clone()) {
-            Ok(permit) => Ok(frame.map_data(|data| holding(permit, data))),
-            Err(refusal) => {
-                let mut trailers = http::HeaderMap::new();
-                Status::from(refusal).add_header(&mut trailers)?;
-                Ok(Frame::trailers(trailers))
-            }
-        }
+        let permit = self.responses.acquire(data.len() + ENCODER_BYTES, self.connection.clone())?;
+        Ok(frame.map_data(|data| holding(permit, data)))
     }
+}
+
+/// The last frame of a stream that fails.
+fn trailers(status: Status) -> Result<Frame<Bytes>, Status> {
+    let mut fields = http::HeaderMap::new();
+    status.add_header(&mut fields)?;
+    Ok(Frame::trailers(fields))
 }

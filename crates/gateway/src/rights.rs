@@ -12,6 +12,7 @@ use tonic::Extensions;
 
 use crate::links::limiter::Origin;
 use crate::refusals::Refusal;
+use crate::revocation::Revocation;
 
 /// How much of a key an error repeats.
 const SHOWN_BYTES_MAX: usize = 100;
@@ -107,6 +108,13 @@ impl Rights {
         }
     }
 
+    pub(crate) fn revocation(&self) -> Revocation {
+        match &self.principal {
+            Principal::AuthenticationOff => Revocation(None),
+            Principal::Known { admission, .. } => Revocation(admission.clone()),
+        }
+    }
+
     /// For a call that stays open: its token may have been revoked or changed.
     pub(crate) fn refresh(&mut self) -> Result<(), Denied> {
         if let Principal::Known { caller, admission: Some(admission), unconfirmed } = &mut self.principal {
@@ -153,7 +161,7 @@ impl Rights {
         }
     }
 
-    /// For each message of a watch.
+    /// For each message of a watch: its token may have got other prefixes.
     pub(crate) fn recheck(&mut self, prefix: impl AsRef<[u8]>) -> Result<(), Refusal> {
         self.refresh_token()?;
         self.check(Role::Read, prefix)

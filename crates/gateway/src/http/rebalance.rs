@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
-use axum::http::{HeaderMap, StatusCode, Uri, header};
+use axum::http::{Extensions, HeaderMap, StatusCode, Uri, header};
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use evenkeel_api::problem::{Cause, Reason};
@@ -22,6 +22,7 @@ use super::operation::{Operation, delete, get, integer_from, one_of, post, strin
 use super::query::Parameters;
 use super::rules::Rules;
 use super::state::SharedState;
+use crate::revocation::Revocation;
 
 pub(super) const REBALANCE_PATH: &str = "/cluster/v2/rebalance";
 pub(super) const REBALANCE_STATUS: &str = "rebalance-status";
@@ -172,7 +173,11 @@ async fn run(State(state): State<SharedState>, Path(id): Path<String>) -> ApiRes
     state.rebalancer.find(number).await?.map(Json).ok_or_else(|| unknown(&id))
 }
 
-async fn events(State(state): State<SharedState>, Path(id): Path<String>) -> ApiResult {
+async fn events(
+    State(state): State<SharedState>,
+    Path(id): Path<String>,
+    extensions: Extensions,
+) -> ApiResult {
     let number = id.parse().map_err(|_| unknown(&id))?;
     let permit =
         state.permits.run_streams.acquire(1).map_err(|full| {
@@ -182,7 +187,7 @@ async fn events(State(state): State<SharedState>, Path(id): Path<String>) -> Api
         NoEvents::Unknown(_) => unknown(&id),
         NoEvents::Store(error) => error.into(),
     })?;
-    let events = events.inspect(move |_| _ = &permit);
+    let events = events.inspect(move |_| _ = &permit).take_until(Revocation::of(&extensions).happened());
     Ok(Sse::new(events.map(sse_event)).keep_alive(KeepAlive::new().interval(KEEP_ALIVE)).into_response())
 }
 

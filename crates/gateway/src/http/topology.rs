@@ -13,14 +13,14 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
-use axum::http::StatusCode;
+use axum::http::{Extensions, StatusCode};
 use axum::response::IntoResponse;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use evenkeel_api::problem::Reason;
 use evenkeel_api::topology::{ClusterChanges, ClusterSnapshot, Topology};
 use evenkeel_cluster::topology::SharedTopology;
 use evenkeel_controller::balance;
-use futures::Stream;
+use futures::{Stream, StreamExt};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -32,6 +32,7 @@ use super::operation::{Operation, get};
 use super::state::SharedState;
 use crate::admission::budget::Permit;
 use crate::limit::Full;
+use crate::revocation::Revocation;
 use crate::verdict::Verdicts;
 
 /// The shortest time between two events of a stream.
@@ -60,13 +61,14 @@ async fn show(State(state): State<SharedState>) -> Json<Topology> {
     Json(zeebe_topology(&topology, state.last_completed_change(&topology).await))
 }
 
-async fn events(State(state): State<SharedState>) -> ApiResult {
+async fn events(State(state): State<SharedState>, extensions: Extensions) -> ApiResult {
     let too_many =
         |full: Full| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, full.to_string(), Reason::TooMany);
     let _permit = state.permits.topology_streams.acquire(1).map_err(too_many)?;
     let (topology, stopping) = (state.topology.clone(), state.stopping.clone());
     let stream = TopologyStream { topology, verdicts: state.verdicts.clone(), sent: None, stopping, _permit };
-    Ok(Sse::new(stream.events()).keep_alive(KeepAlive::new().interval(KEEP_ALIVE)).into_response())
+    let events = stream.events().take_until(Revocation::of(&extensions).happened());
+    Ok(Sse::new(events).keep_alive(KeepAlive::new().interval(KEEP_ALIVE)).into_response())
 }
 
 struct TopologyStream {

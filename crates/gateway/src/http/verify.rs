@@ -16,6 +16,7 @@ use evenkeel_api::verify::{
 };
 use evenkeel_controller::audit::{Entry, STORED_WAIT};
 use evenkeel_protocol::{NodeId, PartitionId};
+use futures::StreamExt;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Interval;
 
@@ -31,6 +32,7 @@ use super::state::SharedState;
 use crate::records::misplaced::{self, Summary};
 use crate::records_json::deleted_json;
 use crate::refusals::Refusal;
+use crate::revocation::Revocation;
 use crate::verify::hashing::{Progress, hash_replicas, quarantine};
 use crate::verify::verdict::{Comparison, NotVerified, compare};
 
@@ -83,6 +85,7 @@ async fn verify(
     let body = futures::stream::poll_fn(move |cx| {
         unsent.poll_recv(cx).map(|line| line.map(|line| serde_json::to_string(&line).map(|json| json + "\n")))
     });
+    let body = body.take_until(Revocation::of(&extensions).happened());
     let headers = [(header::CONTENT_TYPE, "application/x-ndjson"), (header::CACHE_CONTROL, "no-store")];
     Ok((headers, [UNBUFFERED], Extension(StartedOnly), Body::from_stream(body)).into_response())
 }

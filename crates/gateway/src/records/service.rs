@@ -430,6 +430,7 @@ impl RecordsService {
         let router = Arc::clone(&self.router);
         let watch = Watch::open(&self.router, connection, &watched, checked, feeds, counted)?;
         let partitions = watch.partitions();
+        let revocation = rights.revocation();
         // Released with the changes, even if the watcher was cut off and does not read even that.
         let held =
             self.router.isolation.ending(watch.changes(self.stopping.clone()).boxed()).map(move |item| {
@@ -441,7 +442,7 @@ impl RecordsService {
                     _ => item,
                 }
             });
-        Ok((partitions, held.boxed()))
+        Ok((partitions, revocation.ending(held).boxed()))
     }
 }
 

@@ -21,6 +21,7 @@ use crate::admission::watchers::Watchers;
 use crate::isolation::Isolation;
 use crate::progress::Notifications;
 use crate::refusals::Refusal;
+use crate::revocation::Revocation;
 
 /// Where the gateway serves HTTP; 0 if it does not.
 #[derive(Clone, Copy, Default)]
@@ -92,7 +93,8 @@ impl Cluster for TopologyService {
             let event = events_rx.recv().await?;
             Some((event.map_err(Status::from), (events_rx, permit)))
         });
-        Ok(Response::new(Notifications::of(&request).add_to(self.isolation.ending(events.boxed()).boxed())))
+        let events = Revocation::of(request.extensions()).ending(events.boxed());
+        Ok(Response::new(Notifications::of(&request).add_to(self.isolation.ending(events).boxed())))
     }
 
     async fn record_backup(

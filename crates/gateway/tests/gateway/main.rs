@@ -36,6 +36,7 @@ mod run_ownership;
 mod run_requests;
 mod shared_watches;
 mod streaming;
+mod tokens;
 mod topology_watching;
 mod verifying;
 mod watching;

@@ -58,6 +58,20 @@ impl Admission {
     pub fn check(&self) -> Result<Option<Arc<Caller>>, Denied> {
         self.guard.admit(self.need, &self.authorization, self.connection.as_deref())
     }
+
+    /// Returns once the call's token is revoked, has left the file, or has lost the call's role. That may be at once.
+    pub async fn revoked(self) -> Denied {
+        let mut changes = self.guard.history().changes.subscribe();
+        loop {
+            match self.check() {
+                // Only tokens can be revoked.
+                Ok(_) | Err(Denied::CertificateExpired { .. }) => {}
+                Err(denied) => return denied,
+            }
+            // The guard holds the sender, so the channel stays open.
+            let _ = changes.changed().await;
+        }
+    }
 }
 
 impl GrpcGuard {
@@ -200,6 +214,20 @@ mod tests {
             service.call(request).now_or_never().unwrap().unwrap();
             assert_eq!(connection.check_errors().is_ok(), goes_on, "{path}");
         }
+    }
+
+    #[test]
+    fn an_open_call_learns_that_its_token_has_lost_its_role() {
+        let file = |role: &str| format!("ops {role} {}\n", hashed("right")).parse().unwrap();
+        let guard = Arc::new(Guard::new(Some(file("operate")), false, Vec::new()));
+        let headers = HeaderMap::from_iter([(header::AUTHORIZATION, "Bearer right".parse().unwrap())]);
+        let mut revoked = Admission::new(&guard, Need::Role(Role::Read), &headers, None).revoked().boxed();
+        assert_eq!((&mut revoked).now_or_never(), None);
+        guard.history().merge(&[hashed("another")]);
+        guard.replace_tokens(file("read"));
+        assert_eq!((&mut revoked).now_or_never(), None);
+        guard.replace_tokens(file("metrics"));
+        assert_eq!(revoked.now_or_never().unwrap().reason(), "FORBIDDEN");
     }
 
     #[test]

@@ -97,6 +97,7 @@ impl Guard {
         if let Some(current) = &self.tokens {
             self.history.revoke(tokens.revoked.iter().copied());
             *current.write() = Arc::new(tokens);
+            self.history.changes.send_replace(());
         }
     }
 

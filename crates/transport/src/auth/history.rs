@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use super::tokens::{Hash, format_hash, parse_hash};
 use crate::short_hash::short_hash;
@@ -21,6 +21,8 @@ pub struct TokenHistory {
     /// Of `revoked`, and written under its lock. Every request reads it.
     digest: AtomicU64,
     grown: Notify,
+    /// Tells open streams to check their tokens again.
+    pub(super) changes: watch::Sender<()>,
     in_use: Mutex<BTreeSet<Hash>>,
 }
 
@@ -44,6 +46,7 @@ impl TokenHistory {
         }
         self.digest.store(short_hash(revoked.iter()), Ordering::Release);
         self.grown.notify_one();
+        self.changes.send_replace(());
         tracing::info!(new = revoked.len() - before, "revoked tokens noted");
         if revoked.len() == REVOKED_MAX {
             tracing::warn!(

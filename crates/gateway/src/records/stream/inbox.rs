@@ -5,7 +5,9 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use evenkeel_protocol::v3::{StreamedRequest, StreamedRequests};
-use futures::{Stream, StreamExt};
+use evenkeel_transport::Denied;
+use futures::future::BoxFuture;
+use futures::{FutureExt, Stream, StreamExt};
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -18,6 +20,8 @@ use crate::rights::Rights;
 pub(super) struct Inbox<S> {
     /// `None` once the client sends no more.
     inbound: Option<S>,
+    /// Ends the stream of a client that sends nothing.
+    revoked: BoxFuture<'static, Denied>,
     pub(super) read: std::vec::IntoIter<StreamedRequest>,
     /// When those reached the gateway.
     arrived_at: Instant,
@@ -27,9 +31,16 @@ pub(super) struct Inbox<S> {
 }
 
 impl<S> Inbox<S> {
-    pub(super) fn new(inbound: S, turn: Arc<Turn>) -> Self {
+    pub(super) fn new(inbound: S, rights: &Rights, turn: Arc<Turn>) -> Self {
         let now = Instant::now();
-        Self { inbound: Some(inbound), read: Vec::new().into_iter(), arrived_at: now, read_at: now, turn }
+        Self {
+            inbound: Some(inbound),
+            revoked: rights.revocation().happened(),
+            read: Vec::new().into_iter(),
+            arrived_at: now,
+            read_at: now,
+            turn,
+        }
     }
 
     pub(super) fn peek(&self) -> Option<&StreamedRequest> {
@@ -63,7 +74,11 @@ impl<S: Stream<Item = Result<StreamedRequests, Status>> + Unpin> Inbox<S> {
     ) -> Poll<Option<Result<(), Status>>> {
         debug_assert!(self.peek().is_none(), "no request is dropped");
         let Some(inbound) = &mut self.inbound else { return Poll::Ready(None) };
-        let read = ready!(inbound.poll_next_unpin(cx)).map(|message| {
+        let next = match inbound.poll_next_unpin(cx) {
+            Poll::Ready(next) => next,
+            Poll::Pending => Some(Err(ready!(self.revoked.poll_unpin(cx)).into())),
+        };
+        let read = next.map(|message| {
             let requests = message?.requests;
             rights.refresh()?;
             self.read = requests.into_iter();

@@ -104,8 +104,8 @@ where
     fn new(service: Arc<RecordsService>, inbound: S, rights: Rights, turn: Arc<Turn>, open: Permit) -> Self {
         let router = &service.router;
         Self {
+            inbox: Inbox::new(inbound, &rights, turn),
             rights,
-            inbox: Inbox::new(inbound, turn),
             writes: StreamedWrites::new(Arc::clone(router)),
             calls: StreamedCalls::new(),
             partition_loads: PartitionLoads::default(),
