@@ -1,5 +1,4 @@
-//! Which role each gRPC call to a gateway requires, and how it is admitted. Pure. Anything not named here
-//! requires the highest role.
+//! Which role each gRPC call to a gateway requires, and how it is admitted. Pure.
 
 use evenkeel_transport::{Need, Role};
 
@@ -7,6 +6,10 @@ use evenkeel_transport::{Need, Role};
 pub(crate) const REQUEST_STREAM: &str = "/evenkeel.v3.Requests/Stream";
 /// A call's path is this, followed by its name in [`METHODS`].
 const PATH_PREFIX: &str = "/evenkeel.";
+
+/// Any caller may learn that the gateway lacks a method, so that a newer client can tell that it is older. A test calls
+/// every method with the least role, and fails if one that is served is not named here.
+const NOT_SERVED: Need = Need::Keyed(Role::Metrics);
 
 /// How a call is admitted, apart from its role.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -69,10 +72,7 @@ const METHODS: [(&str, Need, Kind); 40] = [
 /// The role that a gRPC call requires, from its path `/package.Service/Method`.
 pub(crate) fn grpc_need(path: &str) -> Need {
     if let Some(method) = path.strip_prefix(PATH_PREFIX) {
-        return METHODS
-            .iter()
-            .find(|(name, ..)| *name == method)
-            .map_or(Need::Role(Role::Operate), |(_, need, _)| *need);
+        return METHODS.iter().find(|(name, ..)| *name == method).map_or(NOT_SERVED, |(_, need, _)| *need);
     }
     match path.trim_start_matches('/').split_once('/') {
         Some(("grpc.health.v1.Health", _)) => Need::Nothing,
@@ -80,7 +80,7 @@ pub(crate) fn grpc_need(path: &str) -> Need {
             ("gateway_protocol.Gateway", "Topology")
             | ("grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection", _),
         ) => Need::Keyed(Role::Read),
-        _ => Need::Role(Role::Operate),
+        _ => NOT_SERVED,
     }
 }
 
@@ -146,10 +146,10 @@ mod tests {
             ("/gateway_protocol.Gateway/Topology", READ),
             ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", READ),
             ("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", READ),
-            ("/evenkeel.v1.Records/Unlisted", OPERATE),
-            ("/somebody.else/Anything", OPERATE),
-            ("/", OPERATE),
-            ("", OPERATE),
+            ("/evenkeel.v1.Records/Unlisted", METRICS),
+            ("/somebody.else/Anything", METRICS),
+            ("/", METRICS),
+            ("", METRICS),
         ];
         for (path, need) in table {
             assert_eq!(role(grpc_need(path)), need, "{path}");

@@ -197,3 +197,25 @@ async fn every_stream_ends_when_its_token_is_revoked() {
         timeout(MOMENT, route).await.unwrap_or_else(|_| panic!("{path} goes on")).unwrap().unwrap();
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn every_served_method_needs_a_role_and_the_others_are_unimplemented() {
+    let gateway = Guarded::start().await;
+    let refusal = async |token: &str, path: &str| {
+        let response = gateway.call(token, path, Some(&[])).await;
+        let status =
+            Status::from_header_map(response.headers()).unwrap_or_else(|| panic!("{path} is served"));
+        (status.code(), error_info(&status).reason)
+    };
+    let (internal, public): (Vec<_>, Vec<_>) =
+        methods().into_iter().map(|(path, _)| path).partition(|path| is_internal(path));
+    for path in public {
+        assert_eq!(refusal("scraper", &path).await, (Code::PermissionDenied, "FORBIDDEN".into()), "{path}");
+    }
+    let newer =
+        ["/evenkeel.v3.Records/Newer", "/evenkeel.v99.Records/Get", "/gateway_protocol.Gateway/ActivateJobs"];
+    for path in internal.iter().map(String::as_str).chain(newer) {
+        assert_eq!(refusal("scraper", path).await, (Code::Unimplemented, "UNKNOWN_METHOD".into()), "{path}");
+        assert_eq!(refusal("unknown", path).await, (Code::Unauthenticated, "UNKNOWN_TOKEN".into()), "{path}");
+    }
+}
