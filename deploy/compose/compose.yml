@@ -29,8 +29,6 @@ x-environment: &environment
   EVENKEEL_CLUSTER_BROKERS: 0=broker-0:26501,1=broker-1:26501,2=broker-2:26501
   EVENKEEL_NETWORK_HOST: 0.0.0.0
   EVENKEEL_NETWORK_INSECURE: "true"
-  # The names that Prometheus uses. Requests from a browser's page that uses other names are refused.
-  EVENKEEL_NETWORK_HOST_NAMES: broker-0,broker-1,broker-2,gateway
 
 x-broker-environment: &broker-environment
   <<: *environment

@@ -1,23 +1,50 @@
 //! Rejects requests that the pages of other sites make a browser send. The browser would send them with its
 //! own certificate or, if there is no authentication, from the only machine that is let in.
 //!
-//! For requests that change something, the browser names the page's site in `Sec-Fetch-Site` or `Origin`. If
-//! a site's name suddenly resolves to this machine, the browser considers this machine to be that site; but
-//! it still uses that name, in `Host`. Names that are meant to lead here, such as a proxy's, are configured.
+//! The browser names the page's site in `Sec-Fetch-Site` or `Origin`. If a site's name suddenly resolves to this
+//! machine (DNS rebinding), the browser considers this machine to be that site; but it still uses that name, in
+//! `Host`. Names that are meant to lead here, such as a proxy's, are configured.
+//!
+//! A port that is open to the network cannot know all the names by which programs call it. So unless names are
+//! configured, it checks only those that a browser uses, and accepts those that no other site can have.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::extract::{Request, State};
 use axum::http::uri::Authority;
-use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::Next;
 use axum::response::Response;
-use evenkeel_transport::OptionsError;
+use evenkeel_transport::{Need, OptionsError};
 
 use super::problem::problem_with_reason;
 
+/// Browsers send these two together, and only over HTTPS or to the machine itself. No page can set them.
 const FETCH_SITE: &str = "sec-fetch-site";
+const FETCH_MODE: &str = "sec-fetch-mode";
+/// Keeps a page from embedding a response as a script or an image. Over plain HTTP, nothing in such a request names the page.
+const RESOURCE_POLICY: (HeaderName, HeaderValue) =
+    (HeaderName::from_static("cross-origin-resource-policy"), HeaderValue::from_static("same-origin"));
+/// Nobody can register a name below these in the public DNS. They include the names of Kubernetes.
+const PRIVATE_DOMAINS: [&str; 4] = [".local", ".internal", ".home.arpa", ".svc"];
+
+/// Whose `Host` must be one of the port's names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum HostCheck {
+    /// Callers are authenticated, and a page has no credentials under a name of its own.
+    Nobody,
+    /// The port does not know all its names.
+    Browsers,
+    Everybody,
+}
+
+/// What decides whether a request is for a port.
+pub(crate) struct Site {
+    pub(crate) names: HostNames,
+    pub(crate) check: HostCheck,
+    pub(crate) need: fn(&Method, &str) -> Need,
+}
 
 /// The names by which a port may be addressed, besides those of the machine itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -97,49 +124,99 @@ impl Foreign {
                 given(header::HOST)
             ),
             Self::Host => format!(
-                "Host {:?} is not a name of this port, which without authentication accepts only its own names; use localhost or an \
-                 IP address, add the name to network.host_names if it should lead here, like a proxy's, or set auth.tokens_file",
+                "Host {:?} is not a name of this port, which has no authentication; use localhost or an IP address, \
+                 list all names that should lead here in network.host_names, or set auth.tokens_file",
                 given(header::HOST)
             ),
         }
     }
 }
 
-/// If `is_private`, callers are not authenticated, and only requests that use one of the port's names are
-/// served.
 pub(crate) async fn reject_cross_site(
-    State((is_private, names)): State<(bool, Arc<HostNames>)>,
+    State(site): State<Arc<Site>>,
     request: Request,
     next: Next,
 ) -> Response {
-    let Some(foreign) = foreign(request.method(), request.headers(), is_private, &names) else {
-        return next.run(request).await;
-    };
-    problem_with_reason(
-        StatusCode::FORBIDDEN,
-        request.uri(),
-        foreign.detail(request.headers()),
-        foreign.reason(),
-    )
+    let (uri, headers) = (request.uri(), request.headers());
+    if let Some(foreign) = site.foreign(request.method(), uri.path(), headers) {
+        return problem_with_reason(StatusCode::FORBIDDEN, uri, foreign.detail(headers), foreign.reason());
+    }
+    let policy = is_from_browser(headers).then_some(RESOURCE_POLICY);
+    let mut response = next.run(request).await;
+    response.headers_mut().extend(policy);
+    response
 }
 
-fn foreign(method: &Method, headers: &HeaderMap, is_private: bool, names: &HostNames) -> Option<Foreign> {
-    let given = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
-    let host = given(header::HOST.as_str());
-    if is_private && host.is_some_and(|host| !names.include(host)) {
-        return Some(Foreign::Host);
-    }
-    let is_read = matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS);
-    let is_own = match (given(FETCH_SITE), given(header::ORIGIN.as_str())) {
-        (Some(site), _) => matches!(site, "same-origin" | "none"),
-        // From an older browser, or from one that does not consider the connection secure.
-        (None, Some(origin)) => {
-            let mut ours = names.further.iter().map(Authority::as_str).chain(host);
-            ours.any(|host| is_at(origin, host))
+impl Site {
+    fn foreign(&self, method: &Method, path: &str, headers: &HeaderMap) -> Option<Foreign> {
+        let host = text(headers, "host");
+        if host.is_some_and(|host| !self.accepts_host(host, headers)) {
+            return Some(Foreign::Host);
         }
-        (None, None) => true,
-    };
-    (!is_read && !is_own).then_some(Foreign::Page)
+        let origin = text(headers, "origin");
+        let is_from = |host: &str| origin.is_some_and(|origin| is_at(origin, host));
+        let is_listed = self.names.further.iter().map(Authority::as_str).any(is_from);
+        let is_own = match text(headers, FETCH_SITE) {
+            Some(site) => matches!(site, "same-origin" | "none"),
+            // From a program, an older browser, or one that does not consider the connection secure.
+            None => origin.is_none() || is_listed || host.is_some_and(is_from),
+        };
+        if is_own {
+            return None;
+        }
+        // A page that links here does not see the response.
+        let is_link = text(headers, FETCH_MODE) == Some("navigate");
+        let is_read = matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS);
+        let is_allowed = is_read && (is_link || is_listed || (self.need)(method, path) == Need::Nothing);
+        (!is_allowed).then_some(Foreign::Page)
+    }
+
+    fn accepts_host(&self, host: &str, headers: &HeaderMap) -> bool {
+        match self.check {
+            HostCheck::Nobody => true,
+            HostCheck::Browsers => {
+                !is_from_browser(headers)
+                    || is_over_https(headers)
+                    || is_private(host)
+                    || self.names.include(host)
+            }
+            HostCheck::Everybody => self.names.include(host),
+        }
+    }
+}
+
+fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    headers.get(name).map(|value| value.to_str().unwrap_or_default())
+}
+
+/// A page can hide its `Referer` and, in some browsers, replace `User-Agent`. It cannot remove `Accept-Language`.
+fn is_from_browser(headers: &HeaderMap) -> bool {
+    let has = |name: &str| headers.contains_key(name);
+    // The `fetch` of Node.js imitates a browser, apart from this.
+    if has(FETCH_MODE) && !has(FETCH_SITE) {
+        return false;
+    }
+    let agent = text(headers, "user-agent").unwrap_or_default();
+    let names_browser = agent.starts_with("Mozilla/") && !agent.contains("PowerShell/");
+    names_browser || ["accept-language", "origin", "referer", FETCH_SITE].into_iter().any(has)
+}
+
+/// Whether the browser has seen a certificate for the name in `Host`, here or at a proxy. Another site's name has none there.
+fn is_over_https(headers: &HeaderMap) -> bool {
+    let is_plain = |name: &str| text(headers, name).is_some_and(|page| page.starts_with("http://"));
+    match text(headers, FETCH_SITE) {
+        // A browser can be told to treat a plain site as secure.
+        Some("same-origin") => !is_plain("origin") && !is_plain("referer"),
+        site => site.is_some(),
+    }
+}
+
+/// Whether only the local network can give this name an address, as with the services of Compose and Kubernetes.
+fn is_private(host: &str) -> bool {
+    host.to_ascii_lowercase().parse::<Authority>().is_ok_and(|asked| {
+        let name = asked.host();
+        !name.contains('.') || PRIVATE_DOMAINS.iter().any(|domain| name.ends_with(domain))
+    })
 }
 
 /// Whether a page's origin, `http://HOST:PORT`, is this host. Either may leave out the default port.
@@ -153,14 +230,27 @@ fn is_at(origin: &str, host: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use evenkeel_transport::Role;
+
     use super::*;
+
+    const PUBLIC: &str = "/console/main.js";
+
+    fn site(check: HostCheck, names: &HostNames) -> Site {
+        let need = |_: &_, path: &str| if path == PUBLIC { Need::Nothing } else { Need::Role(Role::Read) };
+        Site { names: names.clone(), check, need }
+    }
+
+    fn foreign(method: &Method, headers: &HeaderMap, check: HostCheck, names: &HostNames) -> Option<Foreign> {
+        site(check, names).foreign(method, "/v2/records/k", headers)
+    }
 
     fn headers(given: &[(&'static str, &'static str)]) -> HeaderMap {
         given.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect()
     }
 
     #[test]
-    fn only_own_pages_and_programs_may_change_something() {
+    fn only_own_pages_and_programs_are_served() {
         const OURS: (&str, &str) = ("host", "ops.example.net:8080");
         let table: [(&[(&str, &str)], bool); 14] = [
             (&[OURS], true),
@@ -182,8 +272,57 @@ mod tests {
             let headers = headers(given);
             let expected = (!may).then_some(Foreign::Page);
             let names = HostNames::default();
-            assert_eq!(foreign(&Method::POST, &headers, false, &names), expected, "{given:?}");
-            assert_eq!(foreign(&Method::GET, &headers, false, &names), None, "{given:?}");
+            assert_eq!(foreign(&Method::POST, &headers, HostCheck::Nobody, &names), expected, "{given:?}");
+            assert_eq!(foreign(&Method::GET, &headers, HostCheck::Nobody, &names), expected, "{given:?}");
+        }
+    }
+
+    #[test]
+    fn another_site_may_link_here_and_load_what_is_public() {
+        let site = site(HostCheck::Nobody, &HostNames::new("", &["app.example.net".to_owned()]).unwrap());
+        let table = [
+            (Method::GET, "/v2/records/k", (FETCH_MODE, "navigate"), None),
+            (Method::POST, "/v2/batch", (FETCH_MODE, "navigate"), Some(Foreign::Page)),
+            (Method::GET, "/v2/records/k", (FETCH_MODE, "no-cors"), Some(Foreign::Page)),
+            (Method::GET, PUBLIC, (FETCH_MODE, "cors"), None),
+            (Method::GET, "/v2/records/k", ("origin", "https://app.example.net"), None),
+            (Method::PUT, "/v2/records/k", ("origin", "https://app.example.net"), Some(Foreign::Page)),
+        ];
+        for (method, path, header, expected) in table {
+            let headers = headers(&[(FETCH_SITE, "cross-site"), header]);
+            assert_eq!(site.foreign(&method, path, &headers), expected, "{method} {path} {header:?}");
+        }
+    }
+
+    #[test]
+    fn an_open_port_refuses_a_browser_under_a_name_that_another_site_can_have() {
+        const BROWSER: (&str, &str) = ("accept-language", "en");
+        const PUBLIC_NAME: (&str, &str) = ("host", "other.example:8080");
+        const SAME_ORIGIN: (&str, &str) = (FETCH_SITE, "same-origin");
+        let table: [(&[(&str, &str)], bool); 17] = [
+            (&[PUBLIC_NAME, BROWSER], false),
+            (&[PUBLIC_NAME, ("user-agent", "Mozilla/5.0")], false),
+            (&[PUBLIC_NAME, ("user-agent", "curl/8.5.0"), ("accept-language", "")], false),
+            (&[PUBLIC_NAME, ("origin", "http://other.example:8080")], false),
+            (&[PUBLIC_NAME, SAME_ORIGIN, ("referer", "http://other.example:8080/")], false),
+            (&[("host", "other.example."), BROWSER], false),
+            (&[("host", "svc.local.example"), BROWSER], false),
+            (&[PUBLIC_NAME, ("user-agent", "Prometheus/2.53.0")], true),
+            (&[PUBLIC_NAME, ("user-agent", "Mozilla/5.0 (Windows NT 10.0) PowerShell/7.4.0")], true),
+            (&[PUBLIC_NAME, ("user-agent", "node"), ("accept-language", "*"), (FETCH_MODE, "cors")], true),
+            (&[PUBLIC_NAME, BROWSER, SAME_ORIGIN, ("origin", "https://other.example:8080")], true),
+            (&[PUBLIC_NAME, BROWSER, (FETCH_SITE, "none")], true),
+            (&[("host", "gateway:8080"), BROWSER], true),
+            (&[("host", "evenkeel-gateway.store.svc"), BROWSER], true),
+            (&[("host", "evenkeel-gateway.store.svc.cluster.local:8080"), BROWSER], true),
+            (&[("host", "localhost:18080"), BROWSER], true),
+            (&[("host", "10.1.2.3:8080"), BROWSER], true),
+        ];
+        for (given, may) in table {
+            for method in [Method::GET, Method::PUT] {
+                let found = foreign(&method, &headers(given), HostCheck::Browsers, &HostNames::default());
+                assert_eq!(found, (!may).then_some(Foreign::Host), "{method} {given:?}");
+            }
         }
     }
 
@@ -203,7 +342,11 @@ mod tests {
         ];
         for (host, origin, expected) in table {
             let headers = headers(&[("host", host), ("origin", origin)]);
-            assert_eq!(foreign(&Method::POST, &headers, true, &names), expected, "{host} {origin}");
+            assert_eq!(
+                foreign(&Method::POST, &headers, HostCheck::Everybody, &names),
+                expected,
+                "{host} {origin}"
+            );
         }
         for wrong in
             ["", "https://ops.example.net", "ops.example.net/", "*.example.net", "a@b", "ops:x", "a b"]
@@ -234,9 +377,9 @@ mod tests {
         for (host, is_ours) in table {
             let headers = headers(&[("host", host)]);
             let expected = (!is_ours).then_some(Foreign::Host);
-            assert_eq!(foreign(&Method::GET, &headers, true, &names), expected, "{host}");
-            assert_eq!(foreign(&Method::GET, &headers, false, &names), None, "{host}");
+            assert_eq!(foreign(&Method::GET, &headers, HostCheck::Everybody, &names), expected, "{host}");
+            assert_eq!(foreign(&Method::GET, &headers, HostCheck::Nobody, &names), None, "{host}");
         }
-        assert_eq!(foreign(&Method::GET, &HeaderMap::new(), true, &names), None);
+        assert_eq!(foreign(&Method::GET, &HeaderMap::new(), HostCheck::Everybody, &names), None);
     }
 }

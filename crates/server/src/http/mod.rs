@@ -47,6 +47,7 @@ pub use bodies::{BODY_BYTES_MAX, LONG_BODIES_BYTES_MAX};
 pub use chunks::{LargeMessage, MemoryPermit, Unsent, WithPermits, in_chunks, with_permits};
 pub use connections::{Bound, Connections, PrefaceInTime, Socket, bind, listen};
 pub use cross_site::HostNames;
+use cross_site::{HostCheck, Site};
 pub use guarded::sender;
 pub use health::{Health, actuator_links};
 pub use intent::{IntentPolicy, RouteInput, Unsupported, with_intent_check};
@@ -139,11 +140,15 @@ pub fn behind_checks(
     is_loopback: bool,
     names: HostNames,
 ) -> Router {
-    let is_private = guard.is_none() && (is_loopback || names.are_given());
-    let called = (is_private, Arc::new(names));
+    let check = match guard {
+        Some(_) => HostCheck::Nobody,
+        None if is_loopback || names.are_given() => HostCheck::Everybody,
+        None => HostCheck::Browsers,
+    };
+    let site = Arc::new(Site { names, check, need });
     let read =
         routes.layer(from_fn_with_state(Arc::new(Semaphore::new(bodies_bytes_max)), bodies::read_in_time));
-    guarded::guarded(read, guard, need).layer(from_fn_with_state(called, cross_site::reject_cross_site))
+    guarded::guarded(read, guard, need).layer(from_fn_with_state(site, cross_site::reject_cross_site))
 }
 
 async fn serve_connection<F: Future<Output = Result<Response, Infallible>>>(
@@ -217,6 +222,20 @@ mod tests {
             let request = Request::get("/").header("host", host).body(Body::empty()).unwrap();
             assert_eq!(port.clone().oneshot(request).await.unwrap().status(), status, "{host}");
         }
+    }
+
+    #[tokio::test]
+    async fn an_open_port_without_host_names_checks_those_of_browsers() {
+        let ask = async |host: &str, agent: &str| {
+            let request = Request::get("/").header("host", host).header("user-agent", agent);
+            port(None).oneshot(request.body(Body::empty()).unwrap()).await.unwrap()
+        };
+        assert_eq!(ask("other.example", "Mozilla/5.0").await.status(), StatusCode::FORBIDDEN);
+        assert_eq!(ask("other.example", "curl/8.5.0").await.status(), StatusCode::OK);
+        assert_eq!(
+            ask("gateway", "Mozilla/5.0").await.headers()["cross-origin-resource-policy"],
+            "same-origin"
+        );
     }
 
     #[test]
