@@ -27,7 +27,7 @@ impl Folder {
         if let Some(narrowed) = token_file::narrow_prometheus(&self.tokens) {
             self.tokens = narrowed;
             note(format_args!(
-                "note: from the next deployment on, the token prometheus reads only metrics; if anything but Prometheus uses it, \
+                "note: once this release is deployed, the token prometheus reads only metrics; if anything but Prometheus uses it, \
                  give that its own with `evenkeel token add {} NAME --role read`",
                 self.word()
             ));
