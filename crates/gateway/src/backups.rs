@@ -28,7 +28,6 @@ use crate::records::restores::RestoreFollower;
 use crate::records::router::Router;
 use crate::records::service::RecordsService;
 use crate::refusals::Refusal;
-use crate::rights::names_restore;
 
 const SOURCE_BYTES_MAX: usize = 4096;
 
@@ -47,16 +46,6 @@ impl BackupsService {
     async fn unfinished_restore(&self) -> Result<Option<Restore>, Refusal> {
         self.router.require_uuid(Instant::now() + self.router.park_timeout).await?;
         Ok(self.pools.unfinished_restore().await.map_err(Refused::from)?)
-    }
-
-    /// For the calls with which a restore of release 0.8.0 begins.
-    fn note_unnamed_restore<T>(&self, request: &Request<T>) {
-        if !names_restore(request.metadata().as_ref())
-            && let Ok(rights) = self.records.rights(request)
-            && let Some(connection) = rights.connection.as_ref().filter(|_| rights.has_role(Role::Write))
-        {
-            self.router.restore_gate.note_unnamed_restore(connection);
-        }
     }
 
     async fn record(&self, caller: &Extensions, action: &str, target: Option<String>, outcome: &str) {
@@ -124,20 +113,15 @@ impl Backups for BackupsService {
 
     async fn get_restore(
         &self,
-        request: Request<GetRestoreRequest>,
+        _: Request<GetRestoreRequest>,
     ) -> Result<Response<GetRestoreResponse>, Status> {
-        self.note_unnamed_restore(&request);
         let _permit = self.router.admit()?;
         Ok(Response::new(GetRestoreResponse {
             source: self.unfinished_restore().await?.map(|restore| restore.source),
         }))
     }
 
-    async fn get_owners(
-        &self,
-        request: Request<GetOwnersRequest>,
-    ) -> Result<Response<GetOwnersResponse>, Status> {
-        self.note_unnamed_restore(&request);
+    async fn get_owners(&self, _: Request<GetOwnersRequest>) -> Result<Response<GetOwnersResponse>, Status> {
         let owners = self.router.owners();
         if owners.count() == 0 {
             return Err(Refusal::NoTopology.into());

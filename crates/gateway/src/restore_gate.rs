@@ -6,14 +6,10 @@
 //! A request consults only what this gateway has last read from the system group, and the topology. So it waits for
 //! the system group only until the first read of a cluster has succeeded or failed.
 
-use std::sync::{Arc, Weak};
-
 use evenkeel_cluster::restore_source::RestoreSource;
 use evenkeel_cluster::topology::{SharedTopology, Topology};
 use evenkeel_controller::lost_writes::{RecoveryIds, is_unrestored};
 use evenkeel_protocol::{ClusterUuid, PartitionId};
-use evenkeel_transport::Connection;
-use parking_lot::RwLock;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
@@ -66,13 +62,11 @@ pub(crate) struct RestoreGate {
     topology: watch::Receiver<SharedTopology>,
     /// `None` admits everything, until somebody follows the system group.
     known: watch::Sender<Option<Restores>>,
-    /// See [`Self::note_unnamed_restore`].
-    unnamed_restore: RwLock<Weak<Connection>>,
 }
 
 impl RestoreGate {
     pub(crate) fn new(topology: watch::Receiver<SharedTopology>) -> Self {
-        Self { topology, known: watch::Sender::new(None), unnamed_restore: RwLock::default() }
+        Self { topology, known: watch::Sender::new(None) }
     }
 
     pub(crate) fn known(&self) -> Restores {
@@ -81,9 +75,6 @@ impl RestoreGate {
 
     pub(crate) fn learn(&self, restores: Restores) {
         self.known.send_replace(Some(restores));
-        if self.check_for_all(Scope::AllPartitions).is_ok() {
-            *self.unnamed_restore.write() = Weak::new();
-        }
     }
 
     /// Fails with [`Refusal::NoTopology`] before the first read of this cluster.
@@ -122,24 +113,11 @@ impl RestoreGate {
         }
         known.lack(&topology, scope).map_or(Ok(()), |lack| Err(Refusal::Lacks(lack)))
     }
-
-    /// The restore of release 0.8.0 sends no header that names it, and uses several connections. But it begins with a call
-    /// that applications do not make. While that connection lasts, gRPC calls from its machine pass.
-    pub(crate) fn note_unnamed_restore(&self, connection: &Arc<Connection>) {
-        if self.check_for_all(Scope::AllPartitions).is_err() {
-            *self.unnamed_restore.write() = Arc::downgrade(connection);
-        }
-    }
-
-    pub(crate) fn is_beside_unnamed_restore(&self, connection: &Connection) -> bool {
-        let machine = |connection: &Connection| connection.source.map(|source| source.ip());
-        let restore = self.unnamed_restore.read().upgrade();
-        restore.is_some_and(|restore| machine(&restore).is_some_and(|ip| Some(ip) == machine(connection)))
-    }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
     use std::time::Duration;
 
     use evenkeel_cluster::topology::PartitionView;
@@ -193,17 +171,5 @@ mod tests {
         let read =
             async { gate.learn(Restores { cluster, whole: Some(Lack::RestoreAwaited), restored: None }) };
         assert_eq!(tokio::join!(admit(), read).0, Err(Refusal::Lacks(Lack::RestoreAwaited)));
-    }
-
-    #[test]
-    fn an_unnamed_restore_passes_from_its_machine_while_it_is_connected() {
-        let from = |address: &str| Arc::new(Connection::new(address.parse().ok(), None));
-        let (gate, restore) = (gate(None), from("10.0.0.1:1"));
-        gate.learn(Restores { whole: Some(Lack::RestoreAwaited), ..Restores::default() });
-        gate.note_unnamed_restore(&restore);
-        assert!(gate.is_beside_unnamed_restore(&from("10.0.0.1:2")));
-        assert!(!gate.is_beside_unnamed_restore(&from("10.0.0.2:1")));
-        drop(restore);
-        assert!(!gate.is_beside_unnamed_restore(&from("10.0.0.1:2")));
     }
 }

@@ -124,9 +124,7 @@ impl RecordsService {
     /// The rights of a gRPC call's caller.
     pub(crate) fn rights<T>(&self, request: &Request<T>) -> Result<Rights, Status> {
         let mut rights = self.authentication.rights(request.extensions())?;
-        let is_unnamed = |connection| self.router.restore_gate.is_beside_unnamed_restore(connection);
-        rights.is_restore = names_restore(request.metadata().as_ref())
-            || rights.connection.as_deref().is_some_and(is_unnamed);
+        rights.is_restore = names_restore(request.metadata().as_ref());
         Ok(rights)
     }
 
