@@ -56,7 +56,7 @@ evenkeel_protocol::metric_table! {
     gauge LEADER_TRANSITION_LATENCY = "zeebe_leader_transition_latency",
         "Time from winning the last election until the leader could serve.";
     counter READ_CONFIRMATIONS = "evenkeel_read_confirmations_total",
-        "Times this broker confirmed its leadership with a majority before reads, because it had no valid lease.";
+        "Times this broker confirmed its leadership with a majority before reads.";
     gauge PARTITION_RECORDS = "evenkeel_partition_records", "Records in the partition, as applied here.";
     gauge PARTITION_RESTING = "evenkeel_partition_resting",
         "1 while this broker leads the partition and the partition is quiesced.";
