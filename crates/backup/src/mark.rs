@@ -80,12 +80,12 @@ pub async fn clear(client: &Client, id: u64) -> Result<(), Error> {
     }
 }
 
-/// Ends health's warning about lost writes, as the end of any restore does. The mark of another restore stays.
+/// Lets the recovered partitions serve again, as the end of any restore does. The mark of another restore stays.
 pub async fn report_lost_writes_restored(client: &Client) {
     if let Err(error) = client.end_restore(rand::random_range(1..=u64::MAX)).await {
         note(format_args!(
-            "warning: the cluster does not know that its lost writes are restored ({error}); tell it with \
-             `evenkeel restore --abandon`"
+            "warning: the cluster does not know that its lost writes are restored ({error}), so the recovered \
+             partitions still refuse applications; tell it with `evenkeel restore --abandon`"
         ));
     }
 }
