@@ -46,7 +46,7 @@ class Site:
         *self.hosts, self.address = (f"127.78.{os.getpid() % 250}.{number}" for number in range(1, 5))
         self.prod = root / "prod"
         self.run("init", self.prod, "--host", ",".join(self.hosts), "--partitions", partitions)
-        self.run("tls", "issue", self.prod, "proxy", "--role", "read", "--host", NAME)
+        self.run("tls", "issue", self.prod, "proxy", "--role", "metrics", "--host", NAME)
         shutil.copy(self.prod / "proxy.key", self.prod / "proxy.crt.key")
         for node in range(3):
             self.run("install", self.prod / f"broker-{node}.tar", "--root", root / f"machine-{node}")
