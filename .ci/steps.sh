@@ -66,23 +66,32 @@ install_disk_tools() {
     xfs_io -V
 }
 
-# install_from_conda_forge PROGRAM PACKAGE... puts the program on the PATH. If it is missing, the packages are
-# installed below target/tools/, where later runs find them.
-install_from_conda_forge() {
+# tool_prefix NAME prints the folder below target/tools/ into which a tool is installed.
+tool_prefix() {
+    realpath --canonicalize-missing "${CARGO_TARGET_DIR:-target}/tools/$1"
+}
+
+# create_tool_prefix PROGRAM PACKAGE... installs packages of conda-forge into the program's prefix, unless an earlier
+# run has.
+create_tool_prefix() {
     local program="$1" prefix
     shift
-    ! command -v "$program" || return 0
-    prefix="$(realpath --canonicalize-missing "${CARGO_TARGET_DIR:-target}/tools/$program")"
-    if [ ! -x "$prefix/bin/$program" ]; then
-        if ! command -v micromamba; then
-            printf '%s is missing: install it, or install micromamba to get it from conda-forge\n' "$program" >&2
-            return 1
-        fi
-        rm -rf "$prefix"
-        micromamba create --quiet --yes --prefix "$prefix" --channel conda-forge "$@" || return
+    prefix="$(tool_prefix "$program")"
+    [ ! -x "$prefix/bin/$program" ] || return 0
+    if ! command -v micromamba; then
+        printf '%s is missing: install it, or install micromamba to get it from conda-forge\n' "$*" >&2
+        return 1
     fi
+    rm -rf "$prefix"
+    micromamba create --quiet --yes --prefix "$prefix" --channel conda-forge "$@"
+}
+
+# install_from_conda_forge PROGRAM PACKAGE... puts the program on the PATH, if it is missing.
+install_from_conda_forge() {
+    ! command -v "$1" || return 0
+    create_tool_prefix "$@" || return
     # Last, so that the package's dependencies hide none of the machine's programs.
-    export PATH="$PATH:$prefix/bin"
+    PATH="$PATH:$(tool_prefix "$1")/bin"
 }
 
 # Go, for clients/go.
@@ -107,9 +116,13 @@ install_java() {
     javac -version
 }
 
-# Helm, with which the chart is tested and packaged.
+# Helm 4, with which the chart is tested and packaged.
 install_helm() {
-    install_from_conda_forge helm 'kubernetes-helm=4.2'
+    if ! [[ "$(helm version --short 2> /dev/null)" =~ ^v?4\. ]]; then
+        create_tool_prefix helm 'kubernetes-helm=4.2' || return
+        # First, because the machine may have Helm 3, as GitHub's runners do.
+        PATH="$(tool_prefix helm)/bin:$PATH"
+    fi
     helm version --short
 }
 
@@ -118,7 +131,7 @@ install_api_server() {
     local helm_3
     install_from_conda_forge kube-apiserver 'kubernetes-server=1.34' 'kubernetes-client=1.34' etcd
     command -v openssl || install_packages openssl
-    helm_3="$(realpath --canonicalize-missing "${CARGO_TARGET_DIR:-target}/tools/helm-3")"
+    helm_3="$(tool_prefix helm-3)"
     [ -x "$helm_3/bin/helm" ] || micromamba create --quiet --yes --prefix "$helm_3" --channel conda-forge 'kubernetes-helm=3'
     export EVENKEEL_HELM_3="$helm_3/bin/helm"
     "$EVENKEEL_HELM_3" version --short
@@ -190,7 +203,7 @@ install_k6() {
 # A Python with which tests/e2e/packaging renders and validates the chart.
 install_helm_python() {
     local folder
-    folder="$(realpath --canonicalize-missing "${CARGO_TARGET_DIR:-target}/tools/helm-python")"
+    folder="$(tool_prefix helm-python)"
     if [ -z "${EVENKEEL_HELM_PYTHON:-}" ]; then
         export EVENKEEL_HELM_PYTHON="$folder/bin/python"
         python3 -m venv "$folder"
