@@ -22,14 +22,25 @@ updates:
     schedule:
       interval: weekly
     groups:
+      # The jar embeds Netty, so its fixes must not wait for an update of a build tool that fails.
+      netty:
+        patterns: ["io.netty:*"]
       java:
         patterns: ["*"]
+        exclude-patterns: ["io.netty:*"]
+    ignore:
+      # These need Java 21, and the client is built with Java 17.
+      - dependency-name: com.google.errorprone:error_prone_core
+        versions: ["[2.43.0,)"]
   - package-ecosystem: pip
     directory: /clients/python
     schedule:
       interval: weekly
     # Programs may keep the older releases that the client still works with.
     versioning-strategy: increase-if-necessary
+    ignore:
+      # Its stubs need a protobuf at least as new as its own. Raise it by hand, together with our lowest protobuf.
+      - dependency-name: grpcio-tools
   - package-ecosystem: github-actions
     directories: [/, /.github/actions/setup]
     schedule:
