@@ -302,6 +302,22 @@ fn each_brokers_volume_can_be_saved_and_restored() {
     }
 }
 
+/// Istio's ambient mode reaches every port of a pod through port 15008.
+#[test]
+#[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
+fn network_policies_admit_the_ambient_tunnel() {
+    for (name, objects) in rendered(&[]) {
+        let policies = objects.iter().filter(|object| object["kind"] == "NetworkPolicy");
+        for rule in policies.flat_map(|policy| policy["spec"]["ingress"].as_array().unwrap()) {
+            let ports = rule["ports"].as_array().unwrap();
+            let has_tunnel = ports.iter().any(|port| port["port"] == 15008);
+            // Open metrics must not open the other ports to the whole mesh.
+            let is_open_monitoring = ports[0]["port"] == "monitoring" && rule["from"].is_null();
+            assert_eq!(has_tunnel, !is_open_monitoring, "{name}: {rule}");
+        }
+    }
+}
+
 /// A service mesh would take the ports' names for plain text.
 #[test]
 #[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
