@@ -4,7 +4,10 @@
 #
 # The gateway is at 127.0.0.1:26500 (gRPC) and 127.0.0.1:8080 (HTTP), Grafana at http://127.0.0.1:3000.
 # Traffic within the containers' network is not encrypted, and callers are not authenticated. To use several
-# machines, see ../README.md.
+# machines, see ../README.md. Before Docker 28, other machines of the local network can reach these ports too.
+
+# Without a name, Compose uses the folder's, and shares volumes with any other project in a folder called compose.
+name: evenkeel
 
 x-process: &process
   image: ${EVENKEEL_IMAGE:-evenkeel:0.9.0}

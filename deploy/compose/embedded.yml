@@ -4,6 +4,9 @@
 #
 # Broker 0 has the usual ports on 127.0.0.1. The others serve gRPC on 26510 and 26520.
 
+# The same project as compose.yml, so the brokers keep their volumes.
+name: evenkeel
+
 services:
   broker-0:
     extends: { file: compose.yml, service: broker-0 }

@@ -22,7 +22,9 @@ fn resolve(file: &str) -> Value {
     let mut compose = command(program[0], &program[1..]);
     compose.env_clear().envs(std::env::vars_os().filter(|(name, _)| name == "PATH" || name == "HOME"));
     compose.arg("--file").arg(at_root(file)).args(["config", "--format", "json"]);
-    serde_json::from_str::<Value>(&run(&mut compose)).unwrap()["services"].clone()
+    let project: Value = serde_json::from_str(&run(&mut compose)).unwrap();
+    assert_eq!(project["name"], "evenkeel", "{file}: the names of users' volumes begin with this");
+    project["services"].clone()
 }
 
 /// Checks the keys that only an engine would apply, and refuses those that these tests would ignore.
