@@ -390,7 +390,7 @@ async fn tutorial_output_matches() {
                     .await;
                 }
                 // The page's reader has seen the lag disappear.
-                command if command.starts_with("curl -i -X POST") => {
+                "evenkeel rebalance --watch" => {
                     cluster.prepare("evenkeel probe restart 1 --wait --recovered").await?;
                 }
                 _ => {}
@@ -398,7 +398,7 @@ async fn tutorial_output_matches() {
             cluster.check(shown).await?;
             run += 1;
         }
-        assert!(run > 10, "only {run} commands were run");
+        assert!(run > 8, "only {run} commands were run");
         Ok(())
     })
     .await;
