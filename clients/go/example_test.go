@@ -54,10 +54,11 @@ func Example_leases() {
 	_, err = lock.Batch(lock.Context(), evenkeel.OpPut("orders/42/item", []byte("tea")), evenkeel.OpIncrement("orders/42/total", 4))
 	check(err)
 
-	leadership, err := client.Campaign(ctx, "scheduler", []byte("10.0.0.7:80"))
+	check(client.Colocate(ctx, "scheduler/", 0)) // so that the leader can write keys under it
+	leadership, err := client.Campaign(ctx, "scheduler/leader", []byte("10.0.0.7:80"))
 	check(err)
 	defer leadership.Resign(ctx)
-	for leader, err := range client.Observe(ctx, "scheduler") {
+	for leader, err := range client.Observe(ctx, "scheduler/leader") {
 		check(err)
 		fmt.Printf("%s leads\n", leader.Value) // leader is nil while nobody does
 		break
