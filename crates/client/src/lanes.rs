@@ -11,8 +11,9 @@ use std::sync::Arc;
 
 use evenkeel_protocol::v1::RequestId;
 use parking_lot::Mutex;
-use rand::rngs::OsRng;
-use rand::{Rng, TryRngCore};
+use rand::RngExt;
+use rand::rand_core::UnwrapErr;
+use rand::rngs::SysRng;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Most calls of one client that may run at once.
@@ -21,7 +22,7 @@ pub(crate) const LANES_MAX: usize = 4096;
 /// A random id from the kernel. Processes that were restored from one snapshot would draw the same numbers from a
 /// generator in their own memory.
 pub(crate) fn fresh_id() -> u64 {
-    OsRng.unwrap_err().random_range(1..=u64::MAX)
+    UnwrapErr(SysRng).random_range(1..=u64::MAX)
 }
 
 /// Every lane of a client.

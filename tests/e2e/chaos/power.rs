@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use evenkeel_harness::preloaded;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
 
 use super::cluster::Cluster;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use evenkeel_harness::{Cluster, Spec, evenkeel, http, wait_until};
 use http::Method;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 use super::identity::copy_over;

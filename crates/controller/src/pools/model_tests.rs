@@ -7,7 +7,7 @@ use std::time::Duration;
 use evenkeel_client::membership::{Action, Membership, Unload};
 use evenkeel_protocol::v1::{Assignment, Grant, HeartbeatRequest};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::changes::Change;
 use super::state::{MemberRef, State};

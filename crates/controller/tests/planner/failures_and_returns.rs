@@ -6,7 +6,7 @@ use evenkeel_cluster::REPLICATION_LAG_BYTES_MAX;
 use evenkeel_gateway_controller::planner::{ClusterView, Decision, PlanRequest, Policy, plan};
 use evenkeel_protocol::NodeId;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::world::{carry_out, catch_up, check, come_back, die, round_robin, set_drained};
 

@@ -7,7 +7,7 @@ use evenkeel_gateway_controller::planner::{ClusterView, PlanRequest, Policy, pla
 use evenkeel_protocol::NodeId;
 use rand::rngs::StdRng;
 use rand::seq::{IteratorRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::world::{carry_out, check, partition, replica, round_robin};
 
@@ -16,7 +16,7 @@ fn scattered(brokers: u64, partitions: u32) -> ClusterView {
     let mut random = StdRng::seed_from_u64(7);
     let mut cluster = round_robin(brokers, partitions, 3, 0);
     for state in &mut cluster.partitions {
-        let mut nodes: Vec<u64> = (0..brokers).choose_multiple(&mut random, 3);
+        let mut nodes: Vec<u64> = (0..brokers).sample(&mut random, 3);
         nodes.sort_unstable();
         let leader = nodes[0];
         nodes.shuffle(&mut random);

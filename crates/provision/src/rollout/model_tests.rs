@@ -12,7 +12,7 @@ use evenkeel_api::restart_risk::{GroupRisk, RestartRisk, RiskReason};
 use evenkeel_transport::hashed;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::checks;
 use super::observed::{Reports, RunningChange, View};

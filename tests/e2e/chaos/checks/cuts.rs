@@ -58,7 +58,7 @@ pub async fn check(site: &Site, programs: &[Vec<Step>], ended_unix_ms: u64, seed
     })
     .await;
     let last = cuts.pop().unwrap();
-    for cut in cuts.choose_multiple(&mut StdRng::seed_from_u64(seed), RANDOM_CUTS).chain([&last]) {
+    for cut in cuts.sample(&mut StdRng::seed_from_u64(seed), RANDOM_CUTS).chain([&last]) {
         let records = restore(site, cut["at"].as_str().unwrap()).await;
         let [asked, answered] = ["askedAtUnixMs", "atUnixMs"].map(|field| cut[field].as_u64().unwrap());
         for (number, program) in programs.iter().enumerate() {

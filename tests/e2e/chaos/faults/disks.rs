@@ -6,7 +6,7 @@ use std::time::Duration;
 use evenkeel_harness::{Process, holders, wait_until};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
 
 use super::Draw;

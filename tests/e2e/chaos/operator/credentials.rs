@@ -8,7 +8,7 @@ use evenkeel_client::{Client, Options};
 use evenkeel_protocol::v1::Consistency;
 use evenkeel_transport::{Certificate, CertificateChain};
 use futures::future::join_all;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::{sleep, timeout};
 use tonic::Code;

@@ -10,7 +10,7 @@ use evenkeel_client::ListQuery;
 use evenkeel_protocol::partition_of;
 use evenkeel_protocol::v1::Record;
 use futures::future::join_all;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::sleep;
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use evenkeel_api::health::FindingKind;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use serde_json::Value;

@@ -16,7 +16,7 @@ use evenkeel_harness::wait_until;
 use futures::future::LocalBoxFuture;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep};
 
 pub use self::leaders::undrain_all;

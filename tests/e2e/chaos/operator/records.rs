@@ -2,7 +2,7 @@
 
 use evenkeel_client::{ClientError, Operation};
 use evenkeel_protocol::v1::Consistency;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::Outcome;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use tokio::time::sleep;
@@ -41,8 +41,7 @@ impl Progress {
                 let staying = (0..shape.brokers()).filter(|broker| !outside.contains(broker));
                 staying.map(|broker| shape.zone(broker)).collect::<BTreeSet<_>>()
             };
-            let mut choices =
-                std::iter::repeat_with(|| (0..shape.brokers()).choose_multiple(random, shape.spares));
+            let mut choices = std::iter::repeat_with(|| (0..shape.brokers()).sample(random, shape.spares));
             self.outside = choices.find(|outside| zones_without(outside) == zones_without(&[])).unwrap();
         }
     }

@@ -4,7 +4,7 @@ use std::f64::consts::TAU;
 
 use evenkeel_protocol::{NodeId, Priority};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::planner::{BrokerState, PartitionState, Policy, ReplicaState, Transfer};
