@@ -1,6 +1,6 @@
 //! Moves the live values out of chosen blob files during a compaction, so that those files can be dropped.
 //!
-//! lsm-tree's own relocation (3.1.10) is switched off. It takes a fixed share of all stale files at once, which
+//! lsm-tree's own relocation (3.1.14) is switched off. It takes a fixed share of all stale files at once, which
 //! a full disk has no space for, and it keeps a buffer for each. Here the compaction filter rewrites the values
 //! instead. The filter is not told where a value is, so the keys are collected beforehand.
 

@@ -1,6 +1,6 @@
 //! Keeps a reference to what lsm-tree is done with, so that it is freed outside lsm-tree's lock.
 //!
-//! lsm-tree drops old versions of a tree under the lock that every read and write takes (3.1.10,
+//! lsm-tree drops old versions of a tree under the lock that every read and write takes (3.1.14,
 //! `SuperVersions::maintenance`). Dropping the last version with a memtable frees it, which takes tens of
 //! milliseconds. Dropping the last one with a table or blob file deletes the file. Without this module, all
 //! partitions stall for 60 to 80 ms each time a memtable has become a table.

@@ -3,7 +3,7 @@
 //! lsm-tree syncs a file once, when it is complete, and the WAL's syncs wait behind all of it: 50 ms for 25
 //! MB. In parts of 256 KiB they wait for 4 ms at most. RocksDB calls this `bytes_per_sync`.
 //!
-//! lsm-tree does not tell which files it writes (3.1.10). But it numbers them, so they are among the newest.
+//! lsm-tree does not tell which files it writes (3.1.14). But it numbers them, so they are among the newest.
 
 use std::collections::BTreeMap;
 use std::fs::File;

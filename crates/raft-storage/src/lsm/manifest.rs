@@ -1,6 +1,6 @@
 //! Ensures that the manifest with which lsm-tree is about to open a tree is durable and undamaged.
 //!
-//! lsm-tree trusts the manifest (3.1.10, `version/recovery.rs`), and deletes every table that it does not
+//! lsm-tree trusts the manifest (3.1.14, `version/recovery.rs`), and deletes every table that it does not
 //! name. One flipped bit could lose records, or let old values replace new ones. The file `current` names the
 //! manifest and holds its checksum:
 //!

@@ -103,16 +103,12 @@ fn directories_are_synced_before_they_are_relied_on() {
     for dir in [&state, &tree] {
         assert!(place(&all, &synced(dir)) < deleted, "{reported}");
     }
-    // Blobs are synced before a manifest needs them, and only if there are any.
+    // Blobs are synced before a manifest needs them, and only if there are any. Compactions use the same writer.
     let writer = of_thread("state-tables");
     let (without, of_first) = writer.split_at(place(&writer, &format!("fsync {}/", values.display())));
     let manifest = place(of_first, &format!("fsync {}/v", tree.display()));
     assert!(place(of_first, &synced(&values)) < manifest, "{reported}");
     assert!(!without.is_empty() && !without.contains(&&*synced(&values)), "{reported}");
-    // A compaction may rewrite blobs, so it syncs their directory before its manifest, too.
-    let compactor = of_thread("state-compactor");
-    let manifest = place(&compactor, &format!("fsync {}/v", tree.display()));
-    assert!(place(&compactor, &synced(&values)) < manifest, "{reported}");
 }
 
 fn run(command: &mut Command) {

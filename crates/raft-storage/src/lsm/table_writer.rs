@@ -13,7 +13,6 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use evenkeel_protocol::Backoff;
-use lsm_tree::file::BLOBS_FOLDER;
 use lsm_tree::{AbstractTree, InternalValue, Memtable};
 use parking_lot::Mutex;
 
@@ -24,7 +23,6 @@ use super::throttle::Throttle;
 use super::tree::{StateTree, io_error};
 use super::unfinished_files::UnfinishedFiles;
 use crate::background_priority::{take_breaks, yield_if_due};
-use crate::disk::files::sync_dir;
 use crate::lsm::thread_writes::CountedWrites;
 use crate::metric_definitions::FLUSHED_BYTES;
 
@@ -157,10 +155,6 @@ impl Worker {
         });
         let written = self.tree.flush_to_tables(rows).map_err(io_error)?;
         let (tables, values) = written.unwrap_or_default();
-        // lsm-tree syncs only the names of tables (3.1.10).
-        if values.as_ref().is_some_and(|files| !files.is_empty()) {
-            sync_dir(&self.tree.path().join(BLOBS_FOLDER))?;
-        }
         let gc_watermark = self.tree.gc_watermark();
         let added =
             self.tree.register_tables(&tables, values.as_deref(), None, &[memtable.id()], gc_watermark);

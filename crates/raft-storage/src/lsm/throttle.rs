@@ -21,14 +21,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use lsm_tree::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor, Verdict};
-use lsm_tree::file::BLOBS_FOLDER;
 
 use super::blob_relocation::BlobRelocation;
 use super::incremental_sync::IncrementalSync;
 use super::reservation::{AHEAD_BYTES, BorrowedSpace, Reservation};
 use crate::background_priority::{STEP, pause_after, yield_if_due};
-use crate::disk::files::sync_dir;
-use crate::disk::wait_for_fd;
 
 /// Items between two reads of the clock.
 const ITEMS_PER_CHECK: u32 = 8;
@@ -193,13 +190,11 @@ pub(crate) struct ThrottleFilters {
 impl ThrottleFilters {
     fn filter(&self) -> ThrottleFilter {
         let (throttle, incremental_sync) = (self.throttle.clone(), IncrementalSync::new(&self.tree));
-        let blobs_dir = self.tree.join(BLOBS_FOLDER);
         ThrottleFilter {
             throttle,
             reservation: Reservation::take(),
             relocation: BlobRelocation::take(),
             incremental_sync,
-            blobs_dir,
             items: 0,
             step_began: Instant::now(),
         }
@@ -222,7 +217,6 @@ struct ThrottleFilter {
     reservation: Option<Reservation>,
     relocation: BlobRelocation,
     incremental_sync: IncrementalSync,
-    blobs_dir: PathBuf,
     items: u32,
     step_began: Instant,
 }
@@ -263,17 +257,6 @@ impl CompactionFilter for ThrottleFilter {
             self.pause()?;
         }
         self.relocation.verdict(&item)
-    }
-
-    /// Makes the names of rewritten blob files durable before the manifest refers to them. lsm-tree (3.1.10)
-    /// syncs their contents but not their directory. It calls this after it has created the last of them, and
-    /// before it writes the manifest.
-    fn finish(self: Box<Self>) {
-        // No error can be returned from here. The compactor syncs the directory again, and fails if that
-        // does.
-        if let Err(error) = wait_for_fd(|| sync_dir(&self.blobs_dir)) {
-            tracing::warn!(%error, dir = %self.blobs_dir.display(), "cannot sync a directory; check the disk");
-        }
     }
 }
 

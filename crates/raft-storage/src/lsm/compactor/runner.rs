@@ -8,13 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use lsm_tree::compaction::{Choice, CompactionStrategy, Leveled, PullDown};
-use lsm_tree::file::BLOBS_FOLDER;
 use lsm_tree::{AbstractTree, TableId};
 
 use super::cost::{CompactionCost, Estimate};
 use super::picker::{Compaction, LAST_LEVEL, l0_compactions, table_bytes};
 use super::{Attempt, FILES_OF_MEMTABLE, INTERVAL, LARGE_COMPACTION_THREAD, Worker};
-use crate::disk::files::sync_dir;
 use crate::disk::gradual_release::release;
 use crate::disk::is_full;
 use crate::lsm::blob_relocation::BlobRelocation;
@@ -35,7 +33,7 @@ impl Worker {
         // Each level may hold as many tables as L0.
         let flat = |tables| Leveled::default().with_l0_threshold(tables).with_level_ratio_policy(vec![1.0]);
         // Only lsm-tree can implement a strategy like this: the types of its arguments have no public name
-        // (3.1.10). `PullDown` is hidden and meant for lsm-tree's tests. It compacts two whole levels through
+        // (3.1.14). `PullDown` is hidden and meant for lsm-tree's tests. It compacts two whole levels through
         // the ordinary code, and does not check that the levels between them are empty.
         let strategy: Arc<dyn CompactionStrategy> = match compaction {
             Compaction::Down(from, to) => {
@@ -190,9 +188,7 @@ impl Worker {
             let _counted = CountedWrites::begin(COMPACTED_BYTES);
             let compacted = tree.compact(strategy, tree.gc_watermark()).map_err(io_error);
             self.files.finish(tree.files());
-            // The compaction filter has synced this directory before the manifest, but cannot report a
-            // failure.
-            compacted.and_then(|()| sync_dir(&tree.path().join(BLOBS_FOLDER)))
+            compacted
         };
         self.release_replaced(files_before);
         self.memtables.release_obsolete();

@@ -20,7 +20,7 @@ pub(super) struct TableDrop {
     _done: SyncSender<()>,
 }
 
-/// Whether some tables have only these keys, and none of them refers to blobs. lsm-tree (3.1.10) undercounts the
+/// Whether some tables have only these keys, and none of them refers to blobs. lsm-tree (3.1.14) undercounts the
 /// dead blobs of a dropped table, so their space would not be reclaimed.
 pub(crate) fn can_drop_tables(tree: &StateTree, keys: &Range<UserKey>) -> bool {
     let version = tree.current_version();
@@ -52,7 +52,7 @@ impl Worker {
             return Ok(());
         };
         self.memtables.check()?;
-        // lsm-tree (3.1.10) would drop dead blob files too, but keep their statistics. After a restart it reuses their
+        // lsm-tree (3.1.14) would drop dead blob files too, but keep their statistics. After a restart it reuses their
         // ids, and would delete a new file as dead while some of its values are live.
         self.drop_dead_blob_files()?;
         if Estimate::has_dead_files(&self.tree).map_err(io_error)? {
