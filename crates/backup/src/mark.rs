@@ -81,13 +81,13 @@ pub async fn clear(client: &Client, id: u64) -> Result<(), Error> {
 }
 
 /// Lets the recovered partitions serve again, as the end of any restore does. The mark of another restore stays.
-pub async fn report_lost_writes_restored(client: &Client) {
-    if let Err(error) = client.end_restore(rand::random_range(1..=u64::MAX)).await {
-        note(format_args!(
-            "warning: the cluster does not know that its lost writes are restored ({error}), so the recovered \
-             partitions still refuse applications; tell it with `evenkeel restore --abandon`"
-        ));
-    }
+pub async fn report_lost_writes_restored(client: &Client) -> Result<(), Error> {
+    client.end_restore(rand::random_range(1..=u64::MAX)).await.map(drop).map_err(|error| {
+        Error::from(error).context(
+            "the lost writes are restored, but their partitions may still refuse applications: ",
+            "; end that with `evenkeel restore --abandon`",
+        )
+    })
 }
 
 /// `evenkeel restore --abandon`.

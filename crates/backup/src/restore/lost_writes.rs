@@ -143,7 +143,8 @@ impl LostWrites<'_> {
                  warning of health with `evenkeel restore --abandon`",
             );
         } else if !self.dry_run {
-            Box::pin(mark::report_lost_writes_restored(self.client)).await;
+            self.show(&done, output)?;
+            return Box::pin(mark::report_lost_writes_restored(self.client)).await;
         }
         self.show(&done, output)
     }
