@@ -79,7 +79,7 @@ impl Client {
     }
 
     /// For the commands of a job under `evenkeel lock --key`: as [`Client::holding`] for each write that the lock can
-    /// guard. Other writes are sent without it, once it has been found held.
+    /// guard. Other writes are sent without it, each after it has been found held.
     #[doc(hidden)]
     #[must_use]
     pub fn in_job_under(&self, key: impl Into<Bytes>, revision: Revision) -> Self {

@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use evenkeel_protocol::v1::{self, Fence, RaiseFenceRequest, RequestId};
@@ -31,15 +29,8 @@ pub(crate) struct Scope {
     locks: Vec<Held>,
     /// For those of the key locks that this process holds.
     sessions: Vec<Arc<dyn LockSession>>,
-    job_lock: Option<Arc<JobLock>>,
-}
-
-/// The key lock under which this process runs. Unlike the others, it does not confine writes to its partition.
-#[derive(Debug)]
-struct JobLock {
-    lock: Held,
-    /// It was found held before the first write that it cannot guard.
-    was_checked: AtomicBool,
+    /// The key lock under which this process runs. Unlike the others, it does not confine writes to its partition.
+    job_lock: Option<Held>,
 }
 
 /// The lease of a pool's lock. Partitions learn of its end only from the next holder.
@@ -96,7 +87,7 @@ impl Scope {
     }
 
     pub(crate) fn with_job_lock(self, lock: Held) -> Self {
-        Self { job_lock: Some(Arc::new(JobLock { lock, was_checked: AtomicBool::new(false) })), ..self }
+        Self { job_lock: Some(lock), ..self }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -135,26 +126,21 @@ impl Scope {
             let route = &mut core.gateways.first();
             Box::pin(core.call_until(route, deadline, 0, call, request, send_write)).await
         };
-        if let Some(job) = &self.job_lock {
+        if let Some(lock) = &self.job_lock {
             // Only the gateway knows where keys are. It applies nothing of a batch that it refuses.
             let mut checked = request.clone();
-            checked.operations.insert(0, check(&job.lock));
+            checked.operations.insert(0, check(lock));
             match send(checked).await {
                 Err(error) if cannot_guard(&error) => {}
                 outcome => return without_checks(call, outcome, self.locks.len() + 1),
             }
-            if !job.was_checked.load(Relaxed) {
-                match send(v3::WriteRequest { operations: vec![check(&job.lock)], ..Default::default() })
-                    .await
-                {
-                    Err(error) if cannot_guard(&error) => {}
-                    Err(error) if error.is_precondition_failed() => {
-                        return Err(ClientError::fenced(call, LOCK_ENDED));
-                    }
-                    Err(error) => return Err(error),
-                    Ok(_) => {}
+            match send(v3::WriteRequest { operations: vec![check(lock)], ..Default::default() }).await {
+                Err(error) if cannot_guard(&error) => {}
+                Err(error) if error.is_precondition_failed() => {
+                    return Err(ClientError::fenced(call, LOCK_ENDED));
                 }
-                job.was_checked.store(true, Relaxed);
+                Err(error) => return Err(error),
+                Ok(_) => {}
             }
         }
         without_checks(call, send(request).await, self.locks.len())
