@@ -4,7 +4,7 @@
 //! closed from its recovery from a loss until its lost writes are restored or given up. Backups and restores pass.
 //!
 //! A request consults only what this gateway has last read from the system group, and the topology. So it waits for
-//! the system group only until the first read of a cluster has succeeded or failed.
+//! the system group only until the first read of a cluster has succeeded, or none of its replicas is reachable.
 
 use evenkeel_cluster::restore_source::RestoreSource;
 use evenkeel_cluster::topology::{SharedTopology, Topology};

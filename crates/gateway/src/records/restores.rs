@@ -24,7 +24,7 @@ use crate::restore_gate::{Restores, Scope, lack_of};
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The same while a new cluster has yet to be marked. A gateway that starts later learns of it only from the mark.
 const NEW_CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Requests wait this long at most for a gateway's first read.
+/// Requests wait for a gateway's first read, so it turns to another replica sooner.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_millis(800);
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -85,10 +85,20 @@ impl RestoreFollower {
         // Without a leader, any replica knows more than a gateway that has read nothing.
         let is_worth_reading =
             known.is_none() || view.has_system_leader() || !is_read && is_readable(&view, SYSTEM_GROUP, true);
-        let read = match cluster {
-            Some(_) if is_worth_reading => self.read(&view, known.as_ref()).await.ok(),
+        let mut read = match cluster {
+            Some(_) if is_worth_reading => {
+                self.read(&view, known.as_ref(), !view.has_system_leader()).await.ok()
+            }
             _ => None,
         };
+        let has_replica = || is_readable(&self.router.topology.borrow(), SYSTEM_GROUP, true);
+        if read.is_none() && known.is_none() && cluster.is_some() && has_replica() {
+            read = self.read(&view, None, true).await.ok();
+            // Requests go on waiting while a replica could tell that the cluster is closed.
+            if read.is_none() && has_replica() {
+                return false;
+            }
+        }
         // A cluster without a UUID has had no restore.
         let kept =
             || known.filter(|_| cluster.is_some()).unwrap_or(Restores { cluster, ..Restores::default() });
@@ -96,8 +106,12 @@ impl RestoreFollower {
         false
     }
 
-    async fn read(&self, view: &Topology, known: Option<&Restores>) -> Result<Restores, Refusal> {
-        let stale = !view.has_system_leader();
+    async fn read(
+        &self,
+        view: &Topology,
+        known: Option<&Restores>,
+        stale: bool,
+    ) -> Result<Restores, Refusal> {
         let deadline = Instant::now() + if known.is_some() { READ_TIMEOUT } else { FIRST_READ_TIMEOUT };
         // Operators only add to it, so it matters again only once a partition is closed.
         let sufficient = known.filter(|known| known.lack(view, Scope::AllPartitions).is_none());
