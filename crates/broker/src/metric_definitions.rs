@@ -362,7 +362,7 @@ pub fn leader_scope_closed(partition: u32) {
 }
 
 fn exporter_labels(partition: u32, exporter: &str) -> Vec<metrics::Label> {
-    let mut labels = metrics::IntoLabels::into_labels(&partition_labels(partition));
+    let mut labels = metrics::IntoLabels::into_labels(&partition_labels(partition)).into_owned();
     labels.push(metrics::Label::new("exporter", exporter.to_owned()));
     labels
 }

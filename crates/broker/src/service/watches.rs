@@ -168,6 +168,7 @@ fn message_limits(watches: usize, allowed: u64) -> (usize, usize) {
 }
 
 /// The position after which a watch starts, or the refusal.
+#[expect(clippy::result_large_err, reason = "the refusal is the message that the watcher gets")]
 async fn begins_after(replica: &Replica, request: &pb::BrokerWatchRequest) -> Result<u64, R> {
     let requested = request.after_position;
     let applied = replica.reader().applied();

@@ -9,7 +9,7 @@ pub async fn leading<const N: usize>(gateways: [Option<String>; N]) -> String {
     let own = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
         let mut deaf = Vec::new();
-        for nth in 0.. {
+        for nth in 0..usize::MAX {
             let (mut client, _) = listener.accept().await.unwrap();
             let Some(address) = &gateways[nth.min(N - 1)] else {
                 deaf.push(client);

@@ -338,7 +338,7 @@ fn an_unworkable_policy_is_refused() {
         );
         let led = RunSettings { targets: [(PartitionId(1), NodeId(0))].into(), ..RunSettings::default() };
         assert_eq!(decided(&cluster, &led), Ok(Vec::new()));
-        let mut lagging = cluster.clone();
+        let mut lagging = cluster;
         lagging.brokers[1].replicas[0].lag_bytes = Some(u64::MAX);
         let planned = decided(&lagging, &named).unwrap();
         assert_eq!(planned[0].result, Some(PartitionResult::LagTooHigh));

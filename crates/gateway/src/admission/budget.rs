@@ -114,7 +114,7 @@ impl Permit {
     pub(crate) fn try_grow(&mut self, more: usize) -> bool {
         let Counts { used, capacity, .. } = &*self.budget.0;
         let add = |used: usize| used.checked_add(more).filter(|total| total <= capacity);
-        let fits = used.fetch_update(Relaxed, Relaxed, add).is_ok();
+        let fits = used.try_update(Relaxed, Relaxed, add).is_ok();
         if fits {
             self.amount += more;
         }

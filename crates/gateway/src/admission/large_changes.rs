@@ -36,7 +36,7 @@ impl LargeChanges {
             let leaves_as_much = held + 2 * bytes <= self.permits.available_permits();
             (held == 0 || leaves_as_much).then_some(held + bytes)
         };
-        while connection.changes_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_err() {
+        while connection.changes_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, add).is_err() {
             sleep(POLL_INTERVAL).await;
         }
         let usage = ConnectionUsage { bytes, connection: Arc::clone(connection) };

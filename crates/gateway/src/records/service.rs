@@ -328,7 +328,7 @@ impl RecordsService {
             }
             let request = self.router.wait_for_partitions(request, deadline).await?;
             let value_bytes_max = self.limits.value_bytes_max;
-            let named = Some(PartitionId(request.partition_id)).filter(|_| request.partition_id != 0);
+            let named = (request.partition_id != 0).then_some(PartitionId(request.partition_id));
             let only = named.or_else(|| self.router.partition_of_prefix(lists::common_prefix(&request)));
             let page =
                 lists::page(&self.router, self.pages_for(rights), request, pace, value_bytes_max, deadline);

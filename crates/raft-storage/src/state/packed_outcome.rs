@@ -95,7 +95,7 @@ impl EncodedRuns {
     fn results(&self) -> Vec<BatchResult> {
         // Cannot fail: it was encoded above.
         let Runs { numbers } = Runs::decode(&*self.0).unwrap_or_default();
-        let runs = numbers.chunks_exact(2).flat_map(|run| {
+        let runs = numbers.as_chunks::<2>().0.iter().flat_map(|run| {
             let result = BatchResult { version: run[1], existed: run[0] & 1 == 1 };
             repeat_n(result, (run[0] >> 1) as usize)
         });

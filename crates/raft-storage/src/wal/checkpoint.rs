@@ -55,8 +55,8 @@ impl GroupState {
         }
         numbers[0] = flags;
         let mut payload = [0; STATE_BYTES];
-        for (bytes, number) in payload.chunks_exact_mut(8).zip(numbers) {
-            bytes.copy_from_slice(&number.to_le_bytes());
+        for (bytes, number) in payload.as_chunks_mut().0.iter_mut().zip(numbers) {
+            *bytes = number.to_le_bytes();
         }
         frame::FrameHeader { kind: Kind::GroupState, flags: 0, group, term: 0, node: 0, index: 0 }
             .encode_to(buffer, salt, &payload);

@@ -72,7 +72,7 @@ async fn child(dir: String) {
     let store = StateStore::open(dir, options()).unwrap();
     let mut partitions = PARTITIONS.map(|id| (id, store.partition(id).unwrap()));
     let mut out = std::io::stdout();
-    for round in 1u64.. {
+    for round in 1..u64::MAX {
         for (id, (machine, reader)) in &mut partitions {
             let next = *reader.applied().borrow() + 1;
             let end = next + 1 + round % 7;

@@ -88,7 +88,7 @@ fn refusal(code: Code, message: &str) -> Status {
 
 impl FakeGateway {
     async fn store(&self, put: PutRequest) -> Result<PutResponse, Status> {
-        if self.hang_for.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok() {
+        if self.hang_for.try_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok() {
             std::future::pending::<()>().await;
         }
         let number = self.puts.fetch_add(1, Relaxed) + 1;

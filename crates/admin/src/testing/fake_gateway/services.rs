@@ -176,7 +176,7 @@ impl v3::records_server::Records for FakeGateway {
         let changes = self.changes.subscribe();
         let now = changes.borrow().len() as u64;
         let after = request.into_inner().after.first().map(|after| after.position);
-        let is_leaderless = || self.leaderless_for.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1));
+        let is_leaderless = || self.leaderless_for.try_update(Relaxed, Relaxed, |left| left.checked_sub(1));
         if after.is_none() && is_leaderless().is_ok() {
             return Ok(Response::new(Box::pin(stream::pending())));
         }
@@ -271,8 +271,7 @@ impl Cluster for FakeGateway {
     type WatchTopologyStream = Replies<v1::TopologyEvent>;
 
     async fn topology(&self, _: Request<v1::TopologyRequest>) -> Reply<v1::TopologyResponse> {
-        let is_lost =
-            self.undiscovered_for.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok();
+        let is_lost = self.undiscovered_for.try_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok();
         Ok(Response::new(v1::TopologyResponse {
             cluster_uuid: Self::UUID.into(),
             partitions_count: u32::from(!is_lost),
