@@ -21,9 +21,7 @@ const NO_CONFIG_HOME: &str = "/proc/self/no-config";
 
 /// The binary under test.
 pub fn binary() -> PathBuf {
-    // Older versions of Cargo do not set the variable. Tests are in `deps`, beside the binary.
-    let beside_deps = || std::env::current_exe().unwrap().parent().unwrap().with_file_name("evenkeel");
-    std::env::var_os("CARGO_BIN_EXE_evenkeel").map_or_else(beside_deps, PathBuf::from)
+    std::env::var_os("CARGO_BIN_EXE_evenkeel").expect("Cargo names the binary: run this test through it").into()
 }
 
 /// The binary under test, without any settings from this test's own environment.
