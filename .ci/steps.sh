@@ -94,15 +94,18 @@ install_from_conda_forge() {
     PATH="$PATH:$(tool_prefix "$1")/bin"
 }
 
-# Go, for clients/go.
+# Go, for clients/go. An older Go fetches the toolchain that go.mod requires.
 install_go() {
-    install_from_conda_forge go 'go=1.26'
-    go version
+    install_from_conda_forge go go
+    go -C clients/go version
 }
 
-# Go's linter, already built: compiling it takes longer than all that it checks.
+# Go's linter. It is compiled here, because it cannot check code for a newer Go than the one that built it.
 install_staticcheck() {
-    install_from_conda_forge staticcheck 'staticcheck=2026.1'
+    local folder
+    folder="$(tool_prefix staticcheck)/bin"
+    GOBIN="$folder" GOTOOLCHAIN="$(go -C clients/go env GOVERSION)" go install honnef.co/go/tools/cmd/staticcheck@v0.8.2
+    PATH="$folder:$PATH"
     staticcheck -version
 }
 
