@@ -1,7 +1,7 @@
 // The generator of the stubs, apart from the client so that its users do not depend on it.
 module evenkeel/tools
 
-go 1.26.0
+go 1.27.0
 
 tool (
 	google.golang.org/grpc/cmd/protoc-gen-go-grpc
@@ -15,6 +15,6 @@ require (
 
 require (
 	golang.org/x/net v0.59.0 // indirect
-	golang.org/x/sync v0.23.0 // indirect
+	golang.org/x/sync v0.25.0 // indirect
 	google.golang.org/grpc/cmd/protoc-gen-go-grpc v1.6.2 // indirect
 )
