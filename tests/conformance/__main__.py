@@ -47,7 +47,7 @@ async def run_scenario(name, cluster, adapter):
     except Unsupported as error:
         outcome, detail = "skipped", f": {error}"
     except Exception as error:  # noqa: BLE001  # reported
-        cause = error.__context__ if isinstance(error, asyncio.TimeoutError) and error.__context__ else error
+        cause = error.__context__ if isinstance(error, TimeoutError) and error.__context__ else error
         frames = [frame for frame in traceback.extract_tb(cause.__traceback__) if "/scenarios/" in frame.filename]
         outcome, detail = "FAILED", f": {error!r}\n{''.join(traceback.format_list(frames)).rstrip()}"
     print(f"{outcome:7} {name} ({time.monotonic() - began:.0f} s){detail}", flush=True)

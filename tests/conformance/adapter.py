@@ -38,7 +38,7 @@ class Adapter:
 
     async def __aexit__(self, *_):
         self._process.stdin.close()
-        with suppress(asyncio.TimeoutError):
+        with suppress(TimeoutError):
             await asyncio.wait_for(self._process.wait(), 10)
         await stop(self._process)
         await self._reader

@@ -107,5 +107,5 @@ class Stage:
 
     async def _close_handles(self):
         while self._root.opened:
-            with suppress(Failure, Unsupported, asyncio.TimeoutError):
+            with suppress(Failure, Unsupported, TimeoutError):
                 await asyncio.wait_for(self._root.opened.pop().close(), 3)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
-from typing import Any, NamedTuple, TypeAlias, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 import grpc
 from google.protobuf.message import Message
@@ -20,9 +20,6 @@ from evenkeel._status import CLOSED, Status
 from evenkeel.v1.records_pb2 import GetRequest
 from evenkeel.v2.records_pb2 import ListResponse
 from evenkeel.v3.records_pb2 import WriteRequest
-
-T = TypeVar("T")
-Response = TypeVar("Response", bound=Message)
 
 # A larger request would hold up others on the shared stream.
 LARGE_BYTES = 64 << 10
@@ -141,7 +138,7 @@ class Probe:
 
 
 # Yields attempts and probes to make, and seconds to sleep.
-Steps: TypeAlias = Generator[Attempt | Probe | float, Any, T]
+type Steps[T] = Generator[Attempt | Probe | float, Any, T]
 
 
 class Calls:
@@ -158,7 +155,7 @@ class Calls:
         # for seconds.
         self._separates_renewals = False
 
-    def call(
+    def call[Response: Message](
         self,
         method: str,
         request: Message,

@@ -8,7 +8,7 @@ import threading
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Coroutine, Iterator
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from evenkeel._calls import BYTES_PER_SECOND_MIN, LARGE_BYTES, RECONNECTS, Attempt, Calls, Lane, Route, now
 from evenkeel._gateway_choice import Reviews
@@ -129,10 +129,7 @@ class Connection(ABC):
         self.hear(now())
 
 
-C = TypeVar("C", bound=Connection)
-
-
-class Connections(ABC, Generic[C]):
+class Connections[C: Connection](ABC):
     """Those of one client in one process, or in one event loop."""
 
     _kind: type[C]

@@ -6,7 +6,7 @@ from collections.abc import ItemsView, Iterator, Mapping, ValuesView
 from typing import Any, overload
 
 from evenkeel import errors
-from evenkeel._calls import T, backoff
+from evenkeel._calls import backoff
 from evenkeel._home import Home
 from evenkeel.records import Change, Data, Record, to_bytes
 
@@ -41,7 +41,7 @@ class Copy(Mapping[Data, Record]):
     @overload
     def get(self, key: Data, /) -> Record | None: ...
     @overload
-    def get(self, key: Data, /, default: Record | T) -> Record | T: ...
+    def get[T](self, key: Data, /, default: Record | T) -> Record | T: ...
     def get(self, key: Data, default: Any = None) -> Any:
         with self._current():
             return self._records.get(to_bytes(key), default)

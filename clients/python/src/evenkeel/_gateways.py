@@ -5,13 +5,12 @@ import time
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent import futures
 from contextlib import ExitStack, closing, suppress
-from typing import Any, Generic, cast
+from typing import Any, Self, cast
 
 import grpc
-from typing_extensions import Self
 
 from evenkeel import errors
-from evenkeel._calls import Attempt, Calls, Probe, Route, Steps, T, now
+from evenkeel._calls import Attempt, Calls, Probe, Route, Steps, now
 from evenkeel._connections import Connection, Connections
 from evenkeel._grpcio_private import close_channel
 from evenkeel._handle import Handle
@@ -145,7 +144,7 @@ class _Connections(Connections[_Connection]):
             call = connection.stream(opening(attempt), messages())
             spawn("connection", _finish, self._tick(connection, stream, call))
             spawn("connection", receive)
-        except (errors.EvenkeelError, RuntimeError, ValueError):
+        except errors.EvenkeelError, RuntimeError, ValueError:
             # Threads would hang, or the interpreter is exiting, or the channel is closed.
             stream.fail()
         return stream
@@ -174,7 +173,7 @@ class Gateways:
         self._closed = True
         _finish(self.connections.close())
 
-    def run(self, steps: Steps[T]) -> T:
+    def run[T](self, steps: Steps[T]) -> T:
         result: bytes | Status | bool | None = None
         with closing(steps):
             while True:
@@ -207,7 +206,7 @@ class Gateways:
             return connections.ended(connection, connection.call(attempt), None if attempt.is_long_poll else sent)
 
 
-class Stream(Handle, Generic[T]):
+class Stream[T](Handle):
     """Iterates over a feed, across gateways. `close` ends it, from any thread."""
 
     def __init__(self, gateways: Gateways, feed: Feed[T]) -> None:

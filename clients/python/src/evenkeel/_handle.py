@@ -1,8 +1,7 @@
 """What the blocking handles with a `close` have in common."""
 
 from abc import ABC, abstractmethod
-
-from typing_extensions import Self
+from typing import Self
 
 
 class Handle(ABC):

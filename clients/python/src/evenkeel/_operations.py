@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 from evenkeel import errors
-from evenkeel._calls import Calls, Doubt, Steps, T
+from evenkeel._calls import Calls, Doubt, Steps
 from evenkeel._process import this_process
 from evenkeel._streams import ChangeFeed
 from evenkeel.records import (
@@ -149,7 +149,7 @@ class Operations:
         if self.leases and not all(is_held() for is_held in self.leases):
             raise errors.Fenced(_LOCK_ENDED, "FENCED")
 
-    def guarded(self, guard: Guard) -> "Operations":
+    def guarded(self, guard: Guard) -> Operations:
         guarded = copy.copy(self)
         guarded._guard = guard
         return guarded
@@ -231,7 +231,7 @@ class Operations:
         finally:
             batch.finish()
 
-    def _read(self, read: Callable[[], Steps[T]], partitions_of: Callable[[T], set[int]]) -> Steps[T]:
+    def _read[T](self, read: Callable[[], Steps[T]], partitions_of: Callable[[T], set[int]]) -> Steps[T]:
         return read()
 
     def _feed(self, prefix: Data, cursor: Cursor | None) -> ChangeFeed:
@@ -260,7 +260,7 @@ class OwnerOperations(Operations):
             yield from self.raise_fence()
         return (yield from super().page(what, size, token, stale))
 
-    def _read(self, read: Callable[[], Steps[T]], partitions_of: Callable[[T], set[int]]) -> Steps[T]:
+    def _read[T](self, read: Callable[[], Steps[T]], partitions_of: Callable[[T], set[int]]) -> Steps[T]:
         raised = set(self._raised)
         found = yield from read()
         if not (missing := partitions_of(found) - raised):

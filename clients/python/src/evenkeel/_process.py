@@ -43,7 +43,7 @@ class Connected(Protocol):
 class Process:
     """What all clients of one process share."""
 
-    def __init__(self, parent: "Process | None") -> None:
+    def __init__(self, parent: Process | None) -> None:
         self.pid = os.getpid()
         # Kept, so that no finalizer touches what belongs to the parent.
         self._inherited = parent and (parent, list(parent.connections))

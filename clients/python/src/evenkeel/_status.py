@@ -46,7 +46,7 @@ class Status:
     retry_after: float | None = None
 
     @classmethod
-    def of(cls, error: grpc.RpcError) -> "Status":
+    def of(cls, error: grpc.RpcError) -> Status:
         status = cls(error.code(), error.details() or "")
         trailers = dict(iter(cast("Iterable[tuple[str, bytes]]", error.trailing_metadata() or ())))
         with suppress(DecodeError):
@@ -58,7 +58,7 @@ class Status:
         return status
 
     @classmethod
-    def of_streamed(cls, error: WriteError) -> "Status":
+    def of_streamed(cls, error: WriteError) -> Status:
         retry_after = error.retry_after_ms / 1000 if error.HasField("retry_after_ms") else None
         return cls(_CODES.get(error.code, Code.UNKNOWN), error.message, error.reason, dict(error.metadata), retry_after)
 

@@ -4,13 +4,12 @@ import logging
 import math
 from abc import ABC, abstractmethod
 from collections import deque
-from typing import Generic
 
 import grpc
 from google.protobuf.message import Message
 
 from evenkeel import _tls_problem, errors
-from evenkeel._calls import Attempt, Calls, Lane, T, backoff, now
+from evenkeel._calls import Attempt, Calls, Lane, backoff, now
 from evenkeel._status import CLOSED, SILENT, Status
 from evenkeel.pools import Pool
 from evenkeel.records import Change, Cursor, Leader, Record
@@ -27,7 +26,7 @@ ENDED = Status(grpc.StatusCode.UNAVAILABLE, "the gateway ended the stream")
 _SILENCE_SECONDS = 8.0
 
 
-class Feed(ABC, Generic[T]):
+class Feed[T](ABC):
     """`timeout` bounds a stream that is opened only for its first item."""
 
     # If it cannot be resumed for this many seconds, it reports an error.

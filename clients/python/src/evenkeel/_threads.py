@@ -3,11 +3,9 @@
 import sys
 import threading
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from evenkeel import errors
-
-Item = TypeVar("Item")
 
 _NAME_PREFIX = "evenkeel-"
 _PARALLEL_MAX = 64
@@ -57,7 +55,7 @@ def has_other_threads() -> bool:
     return any(thread is not own and thread.name.startswith(_NAME_PREFIX) for thread in threading.enumerate())
 
 
-def in_parallel(name: str, work: Callable[[Item], object], items: Sequence[Item]) -> None:
+def in_parallel[Item](name: str, work: Callable[[Item], object], items: Sequence[Item]) -> None:
     """Returns when all have been worked on."""
 
     def run(first: int) -> None:

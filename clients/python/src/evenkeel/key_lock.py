@@ -3,9 +3,7 @@
 import logging
 import threading
 import time
-from typing import TypeVar
-
-from typing_extensions import Self
+from typing import Self
 
 from evenkeel import errors
 from evenkeel._calls import Wait, backoff
@@ -58,9 +56,6 @@ class Leadership(KeyLock):
         self.release()
 
 
-L = TypeVar("L", bound=KeyLock)
-
-
 class Contender:
     """Waits for a key lock. Each session that it gives up deletes the record, if it turns out to have one."""
 
@@ -75,7 +70,7 @@ class Contender:
         self._is_abandoned = True
         self._session._begin_close()
 
-    def acquire(self, kind: type[L], wait: Wait) -> L:
+    def acquire[L: KeyLock](self, kind: type[L], wait: Wait) -> L:
         failures = 0
         try:
             while not self._is_abandoned:
@@ -100,7 +95,7 @@ class Contender:
             self.abandon()
             raise
 
-    def _contend(self, kind: type[L], wait: Wait) -> L | None:
+    def _contend[L: KeyLock](self, kind: type[L], wait: Wait) -> L | None:
         """Returns `None` if the session was closed."""
         session = self._session
         session.lost.listen(self._stop_observing)

@@ -3,8 +3,7 @@
 import copy
 import logging
 import threading
-
-from typing_extensions import Self
+from typing import Self
 
 from evenkeel import errors
 from evenkeel._calls import Wait, backoff, now

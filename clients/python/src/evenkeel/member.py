@@ -4,8 +4,7 @@ import inspect
 import logging
 from collections.abc import Callable
 from contextvars import ContextVar
-
-from typing_extensions import Self
+from typing import Self
 
 from evenkeel._calls import LEASE_POLL_SECONDS, now
 from evenkeel._gateways import Gateways

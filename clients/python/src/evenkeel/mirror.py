@@ -45,7 +45,7 @@ class Mirror(Copy, Handle):
         self._unavailable: errors.Unavailable | None = None
         self._start(prefix)
 
-    def wait_for(self, holds: Callable[["Mirror"], object], timeout: float | None = None) -> bool:
+    def wait_for(self, holds: Callable[[Mirror], object], timeout: float | None = None) -> bool:
         """Waits until `holds(self)` is true. Returns `False` after `timeout` seconds, or once it is closed."""
         wait = Wait(timeout)
         while True:

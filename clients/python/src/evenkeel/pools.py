@@ -30,7 +30,7 @@ class Pool:
         return next((member for member in self.members if shard in member.owns), None)
 
     @classmethod
-    def _of(cls, pool: pb.Pool) -> "Pool":
+    def _of(cls, pool: pb.Pool) -> Pool:
         members = [
             PoolMember(one.member_id, one.name, one.info, {grant.shard: grant.token for grant in one.owns}, one.leaving)
             for one in pool.members

@@ -30,7 +30,7 @@ class Revision:
     position: int
 
     @classmethod
-    def _of(cls, message: pb.Revision) -> "Revision":
+    def _of(cls, message: pb.Revision) -> Revision:
         return cls(_cluster(message.cluster_high, message.cluster_low), message.position)
 
     def _message(self) -> pb.Revision:
@@ -52,7 +52,7 @@ class Record:
     expires_in: float | None = field(default=None, compare=False)
 
     @classmethod
-    def _of(cls, message: v2.Record) -> "Record":
+    def _of(cls, message: v2.Record) -> Record:
         revision = Revision._of(message.revision) if message.HasField("revision") else None
         lifetime = (message.ttl_ms / 1000, message.expires_in_ms / 1000) if message.ttl_ms else (None, None)
         return cls(
@@ -274,7 +274,7 @@ class Cursor:
     inside: Mapping[int, int] = field(default_factory=dict)
 
     @classmethod
-    def parse(cls, text: str) -> "Cursor":
+    def parse(cls, text: str) -> Cursor:
         cluster, _, positions = text.strip().rpartition("@")
         try:
             positions, _, inside = positions.partition("~")
@@ -289,7 +289,7 @@ class Cursor:
         return f"{self.cluster}@{positions}" if self.cluster else positions
 
     @classmethod
-    def _of(cls, cluster: str, positions: Iterable[pb.PartitionPosition]) -> "Cursor":
+    def _of(cls, cluster: str, positions: Iterable[pb.PartitionPosition]) -> Cursor:
         return cls(cluster, {at.partition_id: at.position for at in positions})
 
 

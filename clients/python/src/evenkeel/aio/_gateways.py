@@ -4,13 +4,12 @@ import asyncio
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import closing, suppress
-from typing import Any, Generic, NamedTuple, cast
+from typing import Any, NamedTuple, Self, cast
 
 import grpc
-from typing_extensions import Self
 
 from evenkeel import _gateways, errors
-from evenkeel._calls import Attempt, Calls, Probe, Steps, T, now
+from evenkeel._calls import Attempt, Calls, Probe, Steps, now
 from evenkeel._connections import Connection, Connections
 from evenkeel._home import Home
 from evenkeel._process import this_process
@@ -92,7 +91,7 @@ class _Connection(Connection):
 class _Connections(Connections[_Connection]):
     _kind = _Connection
 
-    def __init__(self, calls: Calls, earlier: "_Connections | None") -> None:
+    def __init__(self, calls: Calls, earlier: _Connections | None) -> None:
         super().__init__(calls)
         self.loop = asyncio.get_running_loop()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -181,7 +180,7 @@ class Gateways:
             self._connections = None
             await connections.close()
 
-    async def run(self, steps: Steps[T]) -> T:
+    async def run[T](self, steps: Steps[T]) -> T:
         result: bytes | Status | bool | None = None
         with closing(steps):
             while True:
@@ -239,7 +238,7 @@ class _Call(NamedTuple):
     connection: _Connection
 
 
-class Stream(Handle, Generic[T]):
+class Stream[T](Handle):
     """Iterates over a feed, across gateways. A cancelled wait loses nothing."""
 
     def __init__(self, gateways: Gateways, feed: Feed[T]) -> None:

@@ -6,11 +6,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Generator
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, Self
 
-from typing_extensions import Self
-
-from evenkeel._calls import T
 from evenkeel._home import Lost
 from evenkeel._threads import spawn
 
@@ -26,11 +23,7 @@ class Handle(ABC):
         await self.close()
 
 
-H = TypeVar("H", bound=Handle)
-P = ParamSpec("P")
-
-
-class Opening(Coroutine[Any, Any, H]):
+class Opening[H: Handle](Coroutine[Any, Any, H]):
     """A coroutine that returns a handle, and that `async with` also takes as it is."""
 
     def __init__(self, opening: Coroutine[Any, Any, H]) -> None:
@@ -56,7 +49,7 @@ class Opening(Coroutine[Any, Any, H]):
         await self._handle.close()
 
 
-def opens(method: Callable[P, Coroutine[Any, Any, H]]) -> Callable[P, Opening[H]]:
+def opens[**P, H: Handle](method: Callable[P, Coroutine[Any, Any, H]]) -> Callable[P, Opening[H]]:
     return functools.wraps(method)(lambda *args, **kwargs: Opening(method(*args, **kwargs)))
 
 
@@ -79,7 +72,7 @@ class LoopLost(asyncio.Event):
         return super().is_set() or self._source.is_set()
 
 
-async def in_thread(work: Callable[[], T], abandon: Callable[[], object]) -> T:
+async def in_thread[T](work: Callable[[], T], abandon: Callable[[], object]) -> T:
     """Not in the loop's executor, which waiters would fill. A cancellation calls `abandon`, which must not block."""
     done: Future[T] = Future()
     done.set_running_or_notify_cancel()

@@ -95,7 +95,7 @@ class Member(Handle):
 
     async def wait(self, timeout: float | None = None) -> bool:
         self._member._check_wait(timeout)
-        with suppress(asyncio.TimeoutError):
+        with suppress(TimeoutError):
             await asyncio.wait_for(self._over.wait(), timeout)
         return self._member.wait(0)
 

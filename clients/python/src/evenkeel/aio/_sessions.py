@@ -16,7 +16,7 @@ from evenkeel.records import ANY, Condition, Data, Put, Written
 
 async def _close(session: evenkeel.Session) -> None:
     session._begin_close()
-    with suppress(asyncio.TimeoutError):
+    with suppress(TimeoutError):
         await asyncio.wait_for(LoopLost(session._over).wait(), session._gateways.calls.timeout)
 
 

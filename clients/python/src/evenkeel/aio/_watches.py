@@ -43,13 +43,13 @@ class Mirror(Copy, Handle):
         self._task.add_done_callback(self._ended)
         self._tick()
 
-    async def wait_for(self, holds: Callable[["Mirror"], object], timeout: float | None = None) -> bool:
+    async def wait_for(self, holds: Callable[[Mirror], object], timeout: float | None = None) -> bool:
         async def wait() -> None:
             while not (self._is_closed or holds(self)):
                 self._moved.clear()
                 await self._moved.wait()
 
-        with suppress(asyncio.TimeoutError):
+        with suppress(TimeoutError):
             await asyncio.wait_for(wait(), timeout)
         return bool(holds(self))
 
