@@ -28,10 +28,6 @@ updates:
       java:
         patterns: ["*"]
         exclude-patterns: ["io.netty:*"]
-    ignore:
-      # These need Java 21, and the client is built with Java 17.
-      - dependency-name: com.google.errorprone:error_prone_core
-        versions: ["[2.43.0,)"]
   - package-ecosystem: pip
     directory: /clients/python
     schedule:

@@ -34,7 +34,7 @@ public final class Load {
         continue;
       }
       String success = op.equals("lock") ? "lost" : "ok";
-      var unused =
+      var _ =
           perform(clients.get(words[2]), id, op, key, number)
               .whenComplete((result, error) -> respond(id, error == null ? success : describe(error)));
     }

@@ -110,7 +110,7 @@ abstract class Acquisition<T> implements Loop.Resource {
   private void giveUp(EvenkeelException cause) {
     if (result.completeExceptionally(cause)) {
       self.cancel(cause);
-      var unused = withdraw();
+      var _ = withdraw();
     }
   }
 }

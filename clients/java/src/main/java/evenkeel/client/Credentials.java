@@ -46,7 +46,7 @@ final class Credentials {
     if (tokenFile != null || tls != null) {
       loop.everySecond(
           () -> {
-            var unused = reload(loop);
+            var _ = reload(loop);
           });
     }
   }

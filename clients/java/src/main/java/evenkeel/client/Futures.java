@@ -17,7 +17,7 @@ final class Futures {
   /** Ends a chain. An exception in either branch is a bug, and is logged. */
   static <T> void on(
       CompletableFuture<T> future, Consumer<T> succeeded, Consumer<EvenkeelException> failed) {
-    var unused =
+    var _ =
         future.whenComplete(
             (value, error) -> {
               try {

@@ -25,10 +25,7 @@ import java.util.Iterator;
 import java.util.Map;
 import org.jspecify.annotations.Nullable;
 
-/**
- * One attempt at the HTTP API. It runs on the loop, since the JDK's client cannot be closed in Java
- * 17.
- */
+/** One attempt at the HTTP API. It runs on the loop, so it needs no threads of its own. */
 final class HttpExchange extends SimpleChannelInboundHandler<FullHttpResponse> {
   /** Requests have JSON bodies, and responses too. */
   record Request(HttpMethod method, String path, String body, Map<String, String> headers) {}
@@ -68,7 +65,7 @@ final class HttpExchange extends SimpleChannelInboundHandler<FullHttpResponse> {
             .handler(new HttpClientCodec())
             .connect(addresses.next());
     channel = connecting.channel();
-    var unused =
+    var _ =
         connecting.addListener(
             done -> {
               if (done.isSuccess()) {
@@ -90,7 +87,7 @@ final class HttpExchange extends SimpleChannelInboundHandler<FullHttpResponse> {
     }
     var handler = new SslHandler(tls.engine(attempt.address));
     connected.pipeline().addFirst(handler);
-    var unused =
+    var _ =
         handler
             .handshakeFuture()
             .addListener(
@@ -114,7 +111,7 @@ final class HttpExchange extends SimpleChannelInboundHandler<FullHttpResponse> {
       message.headers().set("authorization", attempt.identity.authorization());
     }
     attempt.markSent();
-    var unused = connected.writeAndFlush(message);
+    var _ = connected.writeAndFlush(message);
   }
 
   @Override
@@ -181,7 +178,7 @@ final class HttpExchange extends SimpleChannelInboundHandler<FullHttpResponse> {
   private void close() {
     timer.cancel();
     if (channel != null) {
-      var unused = channel.close();
+      var _ = channel.close();
     }
   }
 }

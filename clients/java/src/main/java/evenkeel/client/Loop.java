@@ -282,7 +282,7 @@ final class Loop {
   }
 
   static void release(Resource resource) {
-    var unused = resource.release();
+    var _ = resource.release();
   }
 
   private <T> CompletableFuture<T> start(Action<T> action, Caller caller) {
@@ -301,7 +301,7 @@ final class Loop {
                       Futures.forward(result, outcome);
                     } else if (!result.isCompletedExceptionally()
                         && result.join() instanceof Handle unwanted) {
-                      var unused = unwanted.closeAsync();
+                      var _ = unwanted.closeAsync();
                     }
                   });
             });
@@ -333,7 +333,7 @@ final class Loop {
     List.copyOf(callers).forEach(caller -> caller.cancel(closed()));
     List.copyOf(resources).forEach(Resource::abort);
     disconnect.run();
-    var unused = events.shutdownGracefully(0, SHUTDOWN_MILLIS, MILLISECONDS);
+    var _ = events.shutdownGracefully(0, SHUTDOWN_MILLIS, MILLISECONDS);
   }
 
   private void runToEnd(Runnable loop) {

@@ -54,7 +54,7 @@ public final class Member implements Handle {
   @Override
   public void close() {
     if (isInCallback()) {
-      var unused = closeAsync();
+      var _ = closeAsync();
     } else {
       worker.loop.close(worker);
     }

@@ -63,7 +63,7 @@ final class Notices {
   /** Only the event completes it. A timeout applies to a separate future, which then goes. */
   private final class Shared extends CompletableFuture<Void> {
     Shared(CompletableFuture<Void> source) {
-      var unused =
+      var _ =
           source.handle(
               (value, error) ->
                   error == null ? super.complete(null) : super.completeExceptionally(error));

@@ -58,7 +58,7 @@ abstract class Source<M, T> {
 
   static Source<?, Optional<Leader>> leaders(Bytes key, boolean anyRecord) {
     return new Source<ObserveResponse, Optional<Leader>>(Methods.OBSERVE) {
-      /** Empty until the first response. */
+      // Empty until the first response.
       private List<Optional<Leader>> last = List.of();
 
       @Override

@@ -187,7 +187,7 @@ final class Worker implements Loop.Resource {
 
   private void rejoin(int failures) {
     if (shards.isUnloaded()) {
-      var unused = membership.withdraw();
+      var _ = membership.withdraw();
     }
     phase = Phase.JOINING;
     membership = new Membership(gateways, options, shards, this::changed);

@@ -78,7 +78,7 @@ class SharedStreamTest {
     client.close();
     client = clientWith(Duration.ofSeconds(3));
     FakeGateway.Stream stream = gateway.streams.get(openStream());
-    var unused = client.getAsync("held/late");
+    var _ = client.getAsync("held/late");
     until(() -> !gateway.attempts("held/late").isEmpty());
     long tag = find(stream, "held/late").getTag();
     until(
@@ -97,7 +97,7 @@ class SharedStreamTest {
     CompletableFuture<Optional<Entry>> waiting = client.getAsync("waiting");
     until(
         () -> {
-          var unused = client.getAsync("later");
+          var _ = client.getAsync("later");
           return gateway.attempts("later").stream().anyMatch(get -> get.stream() > index);
         });
     assertFalse(silent.isClosed);
@@ -156,7 +156,7 @@ class SharedStreamTest {
     hold(8);
     until(() -> streamOfGet() != FakeGateway.CALL);
     // It keeps the stream from becoming idle.
-    var unused = client.getAsync("held/on-stream");
+    var _ = client.getAsync("held/on-stream");
     return streamOfGet();
   }
 

@@ -108,7 +108,7 @@ public final class Adapter {
       call = failedFuture(e);
     }
     CALLS.put(id, call);
-    var unused =
+    var _ =
         call.thenApply(this::encode)
             .whenComplete(
                 (result, error) -> {

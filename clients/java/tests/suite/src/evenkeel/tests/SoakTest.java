@@ -83,10 +83,10 @@ class SoakTest {
     try (Client client = Cluster.shared().client().build()) {
       Member member = client.join(pool("soak-futures"), new Loaded());
       var stopped = new CountDownLatch(2);
-      var unusedEarly = member.whenStopped().thenRun(stopped::countDown);
+      var _ = member.whenStopped().thenRun(stopped::countDown);
       assertTrue(member.whenStopped().cancel(false));
       var many = Stream.generate(member::whenStopped).limit(2_000).toList();
-      var unusedLate = member.whenStopped().thenRun(stopped::countDown);
+      var _ = member.whenStopped().thenRun(stopped::countDown);
       assertThrows(
           CompletionException.class, member.whenStopped().orTimeout(1, TimeUnit.MILLISECONDS)::join);
       many.forEach(future -> future.cancel(false));

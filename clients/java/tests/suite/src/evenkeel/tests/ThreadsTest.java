@@ -135,7 +135,7 @@ class ThreadsTest {
       try {
         client.join(MemberOptions.pool("blocked", 2).withTimeout(Duration.ofMinutes(5)), handler);
         for (int count = 0; count < 32; count++) {
-          var unused = watch.nextAsync().thenRun(block);
+          var _ = watch.nextAsync().thenRun(block);
         }
         client.batch(Collections.nCopies(32, Operation.put("blocked/in", "v")));
         blocked.await();
