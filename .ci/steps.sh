@@ -109,14 +109,33 @@ install_staticcheck() {
     staticcheck -version
 }
 
-# A JDK and Maven, for clients/java.
+# is_at_least VERSION COMMAND... succeeds if the first version that the command prints is this one or later.
+is_at_least() {
+    local wanted="$1"
+    shift
+    [[ "$("$@" 2> /dev/null)" =~ [0-9]+(\.[0-9]+)* ]] &&
+        printf '%s\n' "$wanted" "${BASH_REMATCH[0]}" | sort --version-sort --check=quiet
+}
+
+# Java 25 and Maven 3.10, for clients/java.
 install_java() {
-    local packages=()
-    command -v javac || packages+=(default-jdk-headless)
-    command -v mvn || packages+=(maven)
-    command -v openssl || packages+=(openssl)
-    [ "${#packages[@]}" -eq 0 ] || install_packages "${packages[@]}"
-    javac -version
+    local maven=3.10.3 folder
+    if ! is_at_least 25 javac -version; then
+        create_tool_prefix javac 'openjdk=25' || return
+        JAVA_HOME="$(tool_prefix javac)/lib/jvm"
+        export JAVA_HOME PATH="$JAVA_HOME/bin:$PATH"
+    fi
+    command -v mvn || install_packages maven
+    if ! is_at_least 3.10 mvn --batch-mode --version; then
+        # Neither Debian nor conda-forge has it yet, so the older Maven fetches it.
+        folder="$(tool_prefix maven)"
+        mvn --batch-mode --quiet dependency:copy -DoutputDirectory="$folder" \
+            -Dartifact="org.apache.maven:apache-maven:$maven:tar.gz:bin"
+        tar --extract --file "$folder/apache-maven-$maven-bin.tar.gz" --directory "$folder"
+        PATH="$folder/apache-maven-$maven/bin:$PATH"
+    fi
+    command -v openssl || install_packages openssl
+    mvn --batch-mode --version
 }
 
 # Helm 4, with which the chart is tested and packaged.
@@ -176,9 +195,13 @@ install_chromium() {
     chromium --version
 }
 
-# Python with venv. tests/e2e/interfaces installs its PyPI packages into a virtual environment.
+# Python 3.15 with venv. tests/e2e/interfaces installs its PyPI packages into a virtual environment.
 install_python() {
-    python3 -c 'import ensurepip, venv' || install_packages python3 python3-venv
+    if ! is_at_least 3.15 python3 --version || ! python3 -c 'import ensurepip, venv'; then
+        create_tool_prefix python3 'python=3.15' || return
+        # First, to hide the machine's Python.
+        PATH="$(tool_prefix python3)/bin:$PATH"
+    fi
     python3 --version
 }
 
@@ -210,7 +233,7 @@ install_helm_python() {
     if [ -z "${EVENKEEL_HELM_PYTHON:-}" ]; then
         export EVENKEEL_HELM_PYTHON="$folder/bin/python"
         python3 -m venv "$folder"
-        "$EVENKEEL_HELM_PYTHON" -m pip install --quiet 'helm-python-sdk==0.2.*' 'kubernetes-validate>=1.34'
+        "$EVENKEEL_HELM_PYTHON" -m pip install --quiet 'helm-python-sdk==0.2.*' 'kubernetes-validate>=1.37'
     fi
     "$EVENKEEL_HELM_PYTHON" -c 'import helm_python, kubernetes_validate; print("Helm", helm_python.helm_sdk_version())'
 }

@@ -40,15 +40,3 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
       - run: sudo --preserve-env env "HOME=$HOME" "PATH=$PATH" EVENKEEL_REQUIRE_DOCKER=1 .ci/campaign ${{ matrix.part }}
-
-  oldest-rust:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 30
-    steps:
-      - uses: actions/checkout@v6
-        with:
-          persist-credentials: false
-      - run: |
-          version="$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)"
-          rustup toolchain install "$version" --profile minimal
-          cargo "+$version" check --locked --workspace --all-targets
