@@ -1,6 +1,7 @@
 """Builds the load programs, against this checkout's clients or those of an earlier commit."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -10,6 +11,7 @@ ROOT = Path(__file__).resolve().parents[2]
 LOADS = Path(__file__).resolve().parent / "loads"
 BUILT = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve() / "availability"
 BUILD_SECONDS_MAX = 1800
+GENERATOR = re.compile(r"grpcio-tools==[\d.]+")
 
 RUST_MANIFEST = """\
 [package]
@@ -71,6 +73,10 @@ class Release:
         shutil.rmtree(copy, ignore_errors=True)
         for part in ("proto", "clients/python"):
             shutil.copytree(self._sources / part, copy / part)
+        # The generator that an earlier release pins may have no wheel for this Python, so every release uses ours.
+        project = copy / "clients/python/pyproject.toml"
+        [generator] = GENERATOR.findall((ROOT / "clients/python/pyproject.toml").read_text())
+        project.write_text(GENERATOR.sub(generator, project.read_text()))
         run(sys.executable, "-m", "venv", self._folder / "venv")
         run(self._folder / "venv/bin/pip", "install", "--quiet", "--disable-pip-version-check", copy / "clients/python")
 
