@@ -4,7 +4,7 @@
 #   deploy/release.sh [FOLDER]
 #
 # FOLDER defaults to target/dist, and must be new or empty. It stays empty unless every file was built.
-# Needs Cargo, Helm, dpkg-deb, binutils, Java 17 with Maven, and Python 3.10 or newer with venv and PyPI.
+# Needs Cargo, Helm, dpkg-deb, binutils, Java 25 with Maven 3.10, and Python 3.15 or newer with venv and PyPI.
 #
 #   EVENKEEL_STATIC_BINARY  a ready binary, such as profiled-binary.sh builds (default: static-binary.sh builds one)
 #   EVENKEEL_RELEASE_TAG    the git tag that is being released; it must be vVERSION

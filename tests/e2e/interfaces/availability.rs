@@ -28,7 +28,7 @@ fn the_judge_of_the_matrix_passes_its_tests() {
 
 /// These rows leave every gateway running, so chance plays little part in them.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root, iproute2, nftables, haproxy, Go, Java 17, Maven, Python and PyPI"]
+#[ignore = "needs root, iproute2, nftables, haproxy, Go, Java 25, Maven 3.10, Python and PyPI"]
 async fn busy_clients_do_no_worse_than_quiet_ones() {
     passes(matrix().arg("--build-only"));
     let rows = ["--only", "slow_disk", "--only", "caller_gives_up"];

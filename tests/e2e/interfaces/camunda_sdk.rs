@@ -32,7 +32,7 @@ impl Sdk {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Python 3.10 with venv, and PyPI"]
+#[ignore = "needs Python 3.15 with venv, and PyPI"]
 async fn camundas_sdk_reads_the_topology() {
     let sdks = [9, 10].map(Sdk::version);
     let mut cluster = Cluster::start(Spec::new(3, 3)).await;
@@ -60,7 +60,7 @@ async fn camundas_sdk_reads_the_topology() {
 
 /// Version 9 has no methods for it.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Python 3.10 with venv, and PyPI"]
+#[ignore = "needs Python 3.15 with venv, and PyPI"]
 async fn camundas_sdk_rebalances() {
     const TRIGGER: &str = "trigger_cluster_rebalance";
     let sdk = Sdk::version(10);

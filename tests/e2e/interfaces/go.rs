@@ -54,7 +54,7 @@ async fn a_go_program_outside_the_checkout_uses_an_installed_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Go, Java 17, Maven, Python and PyPI"]
+#[ignore = "needs Go, Java 25, Maven 3.10, Python and PyPI"]
 async fn workers_in_four_languages_share_a_pool_through_faults() {
     let python = python_with_client();
     let _slot = slot().await;

@@ -21,7 +21,7 @@ fn passes(command: &mut Command) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Java 17, Maven, Python, PyPI, nginx and haproxy"]
+#[ignore = "needs Java 25, Maven 3.10, Python, PyPI, nginx and haproxy"]
 async fn the_java_client_conforms() {
     passes(&mut check("build"));
     let python = python_with_client();
@@ -31,25 +31,25 @@ async fn the_java_client_conforms() {
 }
 
 #[test]
-#[ignore = "needs Java 17, Maven and openssl"]
+#[ignore = "needs Java 25, Maven 3.10 and openssl"]
 fn the_java_client_passes_its_tests() {
     passes(&mut check("test"));
 }
 
 #[test]
-#[ignore = "needs Java 17, Maven and Python"]
+#[ignore = "needs Java 25, Maven 3.10 and Python"]
 fn a_java_program_written_against_0_8_0_runs() {
     passes(&mut check("frozen"));
 }
 
 #[test]
-#[ignore = "needs Java 17 and Maven"]
+#[ignore = "needs Java 25 and Maven 3.10"]
 fn the_java_client_works_beside_camundas_in_spring_boot() {
     passes(&mut check("neighbours"));
 }
 
 #[test]
-#[ignore = "needs Java 17, Maven, Python and git"]
+#[ignore = "needs Java 25, Maven 3.10, Python and git"]
 fn a_java_program_outside_the_checkout_uses_an_installed_cluster() {
     passes(&mut check("outside"));
 }

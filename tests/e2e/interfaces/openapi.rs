@@ -200,7 +200,7 @@ fn routes_are_found_in_sources() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Python 3.10 with venv, and PyPI"]
+#[ignore = "needs Python 3.15 with venv, and PyPI"]
 async fn the_document_passes_an_openapi_validator() {
     let python = python();
     let cluster = Cluster::start(Spec::new(1, 1)).await;
@@ -232,7 +232,7 @@ assert read_record_v2.sync_detailed("k", client=client).content == b"\xff"
 "#;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Python 3.10 with venv, and PyPI"]
+#[ignore = "needs Python 3.15 with venv, and PyPI"]
 async fn a_generated_client_writes_and_reads() {
     let (python, folder) = (python_with("requirements-generator.txt"), tempfile::tempdir().unwrap());
     let cluster = Cluster::start(Spec::new(1, 1)).await;

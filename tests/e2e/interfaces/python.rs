@@ -69,6 +69,6 @@ pub fn python_with(requirements: &str) -> PathBuf {
     static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
     let _making = ONE_AT_A_TIME.lock();
     make(requirements).unwrap_or_else(|error| {
-        panic!("this test needs Python 3.10 or newer with venv, and pip must reach PyPI: {error}")
+        panic!("this test needs Python 3.15 or newer with venv, and pip must reach PyPI: {error}")
     })
 }

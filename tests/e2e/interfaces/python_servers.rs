@@ -34,7 +34,7 @@ async fn the_python_client_works_under_uwsgi_and_multiprocessing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Python 3.10 to 3.12, for which the oldest grpcio has wheels, and PyPI"]
+#[ignore = "needs Python and PyPI"]
 async fn the_python_client_works_under_every_server() {
     for grpcio in [oldest_grpcio().as_str(), "grpcio"] {
         works_under(&["--grpcio", grpcio, "all"]).await;

@@ -95,7 +95,7 @@ async fn counted(pyzeebe: &mut Pyzeebe, cluster: &Cluster, what: &str, expected:
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Python 3.10 with venv, and PyPI"]
+#[ignore = "needs Python 3.15 with venv, and PyPI"]
 async fn zeebes_python_client_sees_leader_changes() {
     let python = python();
     let mut cluster = Cluster::start_balanced(Spec::new(3, 6).broker("raft.lease", RELAXED_LEASE)).await;
@@ -141,7 +141,7 @@ async fn zeebes_python_client_sees_leader_changes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Python 3.10 with venv, and PyPI"]
+#[ignore = "needs Python 3.15 with venv, and PyPI"]
 async fn unsupported_zeebe_methods_are_unimplemented() {
     let python = python();
     let cluster = Cluster::start(Spec::new(1, 1)).await;

@@ -152,7 +152,7 @@ fn install_wheel(wheel: &Path, environment: &Path) -> PathBuf {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root, dpkg, systemd, Helm, Python, PyPI, Java 17, Maven and the static binary"]
+#[ignore = "needs root, dpkg, systemd, Helm, Python, PyPI, Java 25, Maven 3.10 and the static binary"]
 async fn archive_package_and_wheel_of_a_release_work() {
     require("systemd-sysusers", "systemd");
     let temporary = tempfile::tempdir().unwrap();

@@ -180,7 +180,7 @@ async def run(name, binary, packages):
 def main():
     parser = argparse.ArgumentParser(prog="python_servers", description=__doc__)
     parser.add_argument("--binary", required=True, help="the evenkeel that runs the cluster")
-    parser.add_argument("--grpcio", help="a requirement such as grpcio==1.66.0, to use instead of the installed one")
+    parser.add_argument("--grpcio", help="a requirement such as grpcio==1.86.1, to use instead of the installed one")
     parser.add_argument("set_ups", nargs="+", choices=["all", *SET_UPS])
     arguments = parser.parse_args()
     names = SET_UPS if "all" in arguments.set_ups else arguments.set_ups
