@@ -51,7 +51,7 @@ func compile(folder string) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	request := &pluginpb.CodeGeneratorRequest{FileToGenerate: names, Parameter: proto.String("module=evenkeel")}
+	request := &pluginpb.CodeGeneratorRequest{FileToGenerate: names, Parameter: new("module=evenkeel")}
 	seen := map[string]bool{}
 	var add func(protoreflect.FileDescriptor)
 	add = func(file protoreflect.FileDescriptor) {
