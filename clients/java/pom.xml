@@ -177,6 +177,10 @@
           <subpackages>evenkeel.client</subpackages>
           <doclint>all,-missing</doclint>
           <legacyMode>true</legacyMode>
+          <!-- In this mode the plugin passes no source path, without which Javadoc finds neither the package nor the stubs. -->
+          <additionalOptions>
+            <additionalOption>--source-path "${project.build.sourceDirectory}${path.separator}${project.build.directory}/generated-sources/protobuf"</additionalOption>
+          </additionalOptions>
           <detectJavaApiLink>false</detectJavaApiLink>
           <quiet>true</quiet>
         </configuration>
