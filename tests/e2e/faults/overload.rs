@@ -124,8 +124,8 @@ async fn large_writes_keep_memory_bounded() {
     const MEMORY_BYTES_MAX: i64 = 512 << 20;
     let cluster = Cluster::start(Spec::new(3, 3).gateway("limits.memory_bytes_max", MEMORY_BYTES_MAX)).await;
     // Without leaders nothing is answered, so all writes would be held.
-    for node in 0..3 {
-        rustix::process::kill_process(cluster.brokers[node].pid(), rustix::process::Signal::STOP).unwrap();
+    for broker in &cluster.brokers {
+        rustix::process::kill_process(broker.pid(), rustix::process::Signal::STOP).unwrap();
     }
     let mut in_flight = JoinSet::new();
     let value = Bytes::from(vec![b'x'; 900_000]);
@@ -146,8 +146,8 @@ async fn large_writes_keep_memory_bounded() {
     // Not from its metrics: a request could wait here, behind all those writes, until the gateway hangs up.
     let most = most_mib(&cluster.gateways[0]);
     println!("while 1.3 GB of writes were offered, the gateway held {most:.0} MiB at most");
-    for node in 0..3 {
-        rustix::process::kill_process(cluster.brokers[node].pid(), rustix::process::Signal::CONT).unwrap();
+    for broker in &cluster.brokers {
+        rustix::process::kill_process(broker.pid(), rustix::process::Signal::CONT).unwrap();
     }
     assert!(most * MIB < MEMORY_BYTES_MAX as f64, "{most} MiB at most");
     in_flight.abort_all();

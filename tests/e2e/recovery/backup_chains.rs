@@ -38,7 +38,7 @@ async fn empty_cluster() -> Cluster {
 
 /// Writes each step once the one before it is acknowledged.
 async fn write_steps(client: &Client, program: usize) {
-    for step in 0.. {
+    for step in 0..u32::MAX {
         while client.put(format!("{program}/{step}"), "", None).await.is_err() {}
         tokio::time::sleep(STEP_PAUSE).await;
     }

@@ -21,7 +21,9 @@ const NO_CONFIG_HOME: &str = "/proc/self/no-config";
 
 /// The binary under test.
 pub fn binary() -> PathBuf {
-    std::env::var_os("CARGO_BIN_EXE_evenkeel").expect("Cargo names the binary: run this test through it").into()
+    std::env::var_os("CARGO_BIN_EXE_evenkeel")
+        .expect("Cargo names the binary: run this test through it")
+        .into()
 }
 
 /// The binary under test, without any settings from this test's own environment.

@@ -312,7 +312,8 @@ impl Process {
         }
         let is_lost = Instant::now() < self.cut_off_until || self.rng.percent(3);
         let most = if self.rng.percent(late_percent) { 900 } else { 20 };
-        Some(self.rng.millis(1, most)).filter(|_| !is_lost)
+        let delay = self.rng.millis(1, most);
+        (!is_lost).then_some(delay)
     }
 }
 
