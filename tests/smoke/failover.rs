@@ -94,12 +94,12 @@ async fn a_restart_within_the_lease_grants_no_vote() {
     cluster.kill(1);
     cluster.restart(1);
     let port = cluster.ports.brokers[1].0;
-    let asks = |leadership_transfer| VoteRequest {
+    let asks = |leadership_transfer: bool| VoteRequest {
         group: 1,
         vote: Some(RaftVote { term: 1_000, node_id: 2, committed: false }),
         last_log_id: Some(LogId { term: 999, node_id: 2, index: 1_000_000 }),
         leadership_transfer,
-        transfer_from: None,
+        transfer_from: leadership_transfer.then_some(RaftVote { term: 999, node_id: 0, committed: true }),
         pre_vote: false,
     };
     let response = async |leadership_transfer| {

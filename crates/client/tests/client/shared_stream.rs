@@ -186,8 +186,11 @@ async fn a_stream_carries_the_token_and_ends_when_it_is_idle() {
     let token = Some(Token::new("secret").unwrap());
     let client =
         Client::connect_with(Options { token, ..Options::new([gateway.serve().await]) }).await.unwrap();
+    // Each stream holds one more reference.
+    let references = || Arc::strong_count(&gateway.messages);
+    let without_streams = references();
     assert!(put_together(&client, ONE_STREAMED).await.iter().all(Result::is_ok));
+    assert!(references() > without_streams);
     assert_eq!(gateway.authorization.lock().as_deref(), Some("Bearer secret"));
-    // Each stream holds a reference, and so do this gateway and its three services.
-    until(|| Arc::strong_count(&gateway.messages) <= 4).await;
+    until(|| references() == without_streams).await;
 }

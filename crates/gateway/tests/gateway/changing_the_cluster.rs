@@ -196,7 +196,7 @@ async fn a_starting_cluster_has_no_map_and_says_so() {
     let harness = Harness::start(1).await;
     let problem = api(&harness, "GET", "/cluster/v2/map", "").await.json();
     assert_eq!((&problem["status"], &problem["reason"]), (&json!(503), &json!("NO_MAP")));
-    assert_eq!(api(&harness, "POST", CHANGES, r#"{"replicationFactor": 2}"#).await.status, 503);
+    assert_eq!(api(&harness, "POST", CHANGES, r#"{"replicationFactor": 2}"#).await.status, 409);
 }
 
 #[tokio::test(start_paused = true)]

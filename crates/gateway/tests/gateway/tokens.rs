@@ -171,6 +171,7 @@ async fn every_stream_ends_when_its_token_is_revoked() {
     for (method, path) in gateway.streaming_routes().await {
         if method != "GET" {
             // A verification then waits for its marker.
+            gateway.cluster.set_hashes([Some(7); 3]);
             gateway.cluster.set_manner(2, Manner::Silent);
         }
         let response = gateway.http(&method, &path).await;

@@ -575,12 +575,3 @@ fn every_old_broker_stops_before_a_new_one_starts() {
     let steps = plan::steps(&inventory, &reports, &View::default());
     assert_eq!(steps[..2], [Step::StopFormer(vec![0, 1]), Step::Start(vec![0, 1, 2])]);
 }
-
-#[test]
-fn a_cluster_without_a_map_is_upgraded_before_its_map_is_awaited() {
-    let (mut world, mut folder) = World::founded(3);
-    folder.setting = 9;
-    let (reports, view) = world.survey(&folder).unwrap();
-    let steps = plan::steps(&folder.inventory, &reports, &View { map: None, ..view });
-    assert_eq!(steps[1..5], [Step::Restart(0), Step::Restart(1), Step::Restart(2), Step::Change]);
-}

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use bytes::Bytes;
 use evenkeel_protocol::v1::cluster_server::{Cluster, ClusterServer};
 use evenkeel_protocol::v3::backups_server::{Backups, BackupsServer};
+use evenkeel_protocol::v3::batch_operation::Operation;
 use evenkeel_protocol::v3::histories_server::{Histories, HistoriesServer};
 use evenkeel_protocol::v3::requests_server::{Requests, RequestsServer};
 use evenkeel_protocol::v3::streamed_response::Result as Streamed;
@@ -55,12 +56,23 @@ impl FakeGateway {
         v2::GetResponse { record: self.records.lock().get(key).cloned(), partition_id: 1 }
     }
 
-    /// Applies a batch of one put.
+    /// Returns whether the record existed.
+    fn remove(&self, key: Bytes) -> bool {
+        let existed = self.records.lock().contains_key(&key);
+        self.change(key, None);
+        existed
+    }
+
+    /// Applies a batch of one put or delete.
     async fn store_batch(&self, operations: Vec<v3::BatchOperation>) -> Result<v3::WriteResponse, Status> {
-        let Ok([v3::BatchOperation { operation: Some(v3::batch_operation::Operation::Put(put)) }]) =
-            <[_; 1]>::try_from(operations)
-        else {
-            return unused();
+        let put = match <[_; 1]>::try_from(operations).map(|[only]| only.operation) {
+            Ok(Some(Operation::Put(put))) => put,
+            Ok(Some(Operation::Delete(delete))) => {
+                let results =
+                    vec![v3::OperationResult { existed: self.remove(delete.key), ..Default::default() }];
+                return Ok(v3::WriteResponse { partition_id: 1, results, ..Default::default() });
+            }
+            _ => return unused(),
         };
         let v2::BatchPut { key, value, precondition, .. } = put;
         let v1::PutResponse { partition_id, position, version, revision } =
@@ -90,9 +102,7 @@ impl v1::records_server::Records for FakeGateway {
     }
 
     async fn delete(&self, request: Request<v1::DeleteRequest>) -> Reply<v1::DeleteResponse> {
-        let key = request.into_inner().key;
-        let existed = self.records.lock().contains_key(&key);
-        self.change(key, None);
+        let existed = self.remove(request.into_inner().key);
         Ok(Response::new(v1::DeleteResponse { partition_id: 1, existed, ..Default::default() }))
     }
 

@@ -12,7 +12,6 @@ use rustix::io::Errno;
 
 use super::*;
 use crate::CHUNK_BYTES_MAX;
-use crate::ChangesError;
 use crate::Offload;
 use crate::SnapshotReceiver;
 use crate::lsm::database::{Rows, StateDatabase, StateView, UserValue};
@@ -111,11 +110,11 @@ async fn a_snapshot_carries_records_and_request_ids_to_another_broker() {
     assert_eq!(*applied.borrow(), 6);
     assert_eq!(tail.keys(), leader.keys());
     assert_eq!(tail.machine.applied_state().await.unwrap(), leader.machine.applied_state().await.unwrap());
-    assert_eq!(tail.reader.first_available_position(), Position(7));
-    assert!(matches!(tail.reader.changes(Position(5), b"", 9, 9), Err(ChangesError::OutOfRange { .. })));
+    assert_eq!(tail.reader.first_available_position(), Position(1));
+    assert_eq!(tail.reader.changes(Position(0), b"", 9, usize::MAX).unwrap().events.len(), 5);
     assert_eq!(tail.reader.changes(Position(6), b"", 9, 9).unwrap().up_to, Position(6));
     cleaned(&there).await;
-    assert_eq!(stored_keys(&there), 3, "two records and a row of request ids");
+    assert_eq!(stored_keys(&there), 4, "two records, a row of request ids and a row of changes");
 
     drop(tail);
     let mut tail = Partition::open(&there, 1);
@@ -145,7 +144,7 @@ async fn caught_up_watcher_misses_nothing_after_a_snapshot() {
     let after = tail.reader.exported("files").unwrap();
     let changes = tail.reader.changes(after, b"", 9, 9).unwrap();
     assert_eq!((changes.events.len(), changes.up_to), (0, Position(3)));
-    assert!(matches!(tail.reader.changes(Position(1), b"", 9, 9), Err(ChangesError::OutOfRange { .. })));
+    assert_eq!(tail.reader.changes(Position(1), b"", 9, 9).unwrap().events.len(), 1);
 }
 
 #[tokio::test]
@@ -259,7 +258,7 @@ async fn abandoned_snapshot_is_dropped() {
     for chunk in &chunks {
         receiver.push(chunk.clone()).await.unwrap();
     }
-    assert_eq!(stored_keys(&store), keys + 2_000);
+    assert_eq!(stored_keys(&store), keys + 2_011, "the records and eleven rows of changes");
     drop(receiver);
     cleaned(&store).await;
     assert_eq!(stored_keys(&store), keys);
@@ -285,7 +284,7 @@ async fn partly_received_snapshot_is_dropped_after_a_crash() {
 
     let store = StateStore::open(crashed.path(), small()).unwrap();
     cleaned(&store).await;
-    assert_eq!(stored_keys(&store), keys - 2);
+    assert_eq!(stored_keys(&store), keys - 3, "two records and a row of changes");
     let mut partition = Partition::open(&store, 1);
     assert_eq!(partition.keys(), "a=1@1v1 b=1@2v1");
     let snapshot = receive(store.snapshot_receiver(1).await.unwrap(), &chunks).await.unwrap();
