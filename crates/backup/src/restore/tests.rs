@@ -70,7 +70,10 @@ async fn resumed_restore_writes_nothing_twice() {
     let gateway = FakeGateway::default();
     gateway.break_at.store(90, Relaxed);
     let (problem, _) = restore(&gateway, &backup(), false).await;
-    assert!(problem.contains("broken on demand") && problem.contains("add --keep-existing"), "{problem}");
+    assert!(
+        problem.contains("broken on demand") && problem.contains("serves no record. Add --keep-existing"),
+        "{problem}"
+    );
     let there = gateway.records.lock().len() as u64;
     let (problem, counts) = restore(&gateway, &backup(), true).await;
     assert_eq!((problem.as_str(), counts), ("", [RECORDS as u64 - there, there, 0]));
