@@ -247,6 +247,8 @@ for _ in range(3):
     asyncio.run(main())
 asyncio.run(shared.close())
 __import__("gc").collect()
+# Python warns of every fork in a process with threads.
+__import__("warnings").filterwarnings("ignore", "This process .* is multi-threaded")
 in_child(lambda: client.increment(name))
 """
     assert run(BUSY + program, name) == "" and client.get(name).value == b"151"
