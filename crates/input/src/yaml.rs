@@ -87,7 +87,8 @@ impl<'a> PropertyList<'a> {
         let written = self.written_at(node.defined);
         let value = match node.value {
             Node::Null => String::new(),
-            Node::NumberOrBool => written.to_owned(),
+            // A tag makes a number of a quoted text.
+            Node::NumberOrBool => written.trim_matches(['"', '\'']).to_owned(),
             // To YAML, `name:` with a no-break space and a value is one text.
             Node::Text(value) if is_plain(written, &value) && has_invisible_after_colon(&value) => {
                 return refused("a colon must be followed by a plain space");
@@ -261,7 +262,7 @@ mod tests {
     #[test]
     fn tags_blocks_and_repeated_keys_are_read() {
         let text =
-            "a: {x: 1}\na: {y: !!int 2}\nb: !!str 007\nc: !own d\nnull: |\n  e:\u{a0}f\ng: 'h:\u{a0}i'\n";
+            "a: {x: 1}\na: {y: !!int '2'}\nb: !!str 007\nc: !own d\nnull: |\n  e:\u{a0}f\ng: 'h:\u{a0}i'\n";
         let expected = ["1:a.x=1", "2:a.y=2", "3:b=007", "4:c=d", "6:null=e:\u{a0}f\n", "7:g=h:\u{a0}i"];
         assert_eq!(shown(&yaml_properties(text).unwrap()), expected);
         assert_eq!(yaml_properties("# nothing\n").unwrap(), []);
