@@ -72,7 +72,7 @@ fn rebuilt(status: &Status, text_bytes_max: usize) -> Status {
     }
     let message = match status.message() {
         "" if status.code() == Code::Unimplemented => {
-            "this gateway has no such method; check its name, or upgrade the gateway"
+            "this gateway has no such method; check its name, and in docs/releases.md which releases have it"
         }
         message => message,
     };
