@@ -216,9 +216,9 @@ impl Directory {
         )))
     }
 
-    /// Fails if one of these partitions has lost writes of an earlier chain: the newest one cannot refill it.
-    pub fn refuse_after_loss(&self, partitions: &BTreeSet<u32>) -> Result<(), Error> {
-        let is_lost = |id, survivor| partitions.contains(&id) && matches!(survivor, Survivor::Behind { .. });
+    /// Fails if a partition that `is_wanted` has lost writes of an earlier chain: the newest one cannot refill it.
+    pub fn refuse_after_loss(&self, is_wanted: impl Fn(u32) -> bool) -> Result<(), Error> {
+        let is_lost = |id, survivor| is_wanted(id) && matches!(survivor, Survivor::Behind { .. });
         if let Some(newest) = self.chains.iter().rev().find_map(|chain| last_summary(&self.path, chain).ok())
             && let Some(Loss { before, partitions, .. }) = self.last_loss(&newest, is_lost)?
         {
@@ -435,7 +435,7 @@ pub mod tests {
     #[test]
     fn a_lost_partition_is_not_refilled_from_after_its_loss() {
         let (folder, cluster) = (tempfile::tempdir().unwrap(), ClusterUuid::random());
-        let refill = || Directory::open(folder.path(), None).unwrap().refuse_after_loss(&[1].into());
+        let refill = || Directory::open(folder.path(), None).unwrap().refuse_after_loss(|id| id == 1);
         chain(folder.path(), cluster, &[998, 999]);
         refill().unwrap();
         chain(folder.path(), cluster, &[1_001, 1_002]);

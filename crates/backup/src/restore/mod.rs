@@ -188,7 +188,8 @@ impl Restorer<'_> {
         let mark = if self.is_whole() { mark::read(client).await? } else { None };
         let record = self.some_record(client).await;
         let is_empty = matches!(record, Ok(None));
-        let closes = is_empty || mark.as_ref().is_some_and(|mark| mark.closes || mark.is_awaited);
+        let is_awaited = mark.as_ref().is_some_and(|mark| mark.is_awaited);
+        let closes = is_empty || is_awaited || mark.as_ref().is_some_and(|mark| mark.closes);
         let mark = mark.filter(|mark| !mark.is_awaited);
         // With a flag that accepts records, a token with prefixes need not be able to list them.
         let record = if self.existing == Existing::Fail { record? } else { None };
@@ -206,8 +207,12 @@ impl Restorer<'_> {
                 readable(key)
             )));
         }
-        if let (Files::Directory(directory), Some(only), None) = (&input.files, &self.only, &input.until) {
-            directory.refuse_after_loss(&only.partitions)?;
+        if let (Files::Directory(directory), None) = (&input.files, &input.until) {
+            match &self.only {
+                Some(only) => directory.refuse_after_loss(|id| only.partitions.contains(&id))?,
+                None if is_awaited && input.survivors.is_empty() => directory.refuse_after_loss(|_| true)?,
+                None => {}
+            }
         }
         let until = input.until.as_ref().map(|(_, time)| *time);
         let backup = input.check(mark.as_ref())?;

@@ -41,6 +41,10 @@ pub struct Survivors {
 }
 
 impl Survivors {
+    pub fn is_empty(&self) -> bool {
+        self.files.is_empty()
+    }
+
     pub fn open(
         backup: &Path,
         survivors: &[PathBuf],
