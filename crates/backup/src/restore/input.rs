@@ -228,9 +228,13 @@ impl Backup {
         all.into_iter().map(|(partition, causes)| (partition, causes.join("; "))).collect()
     }
 
+    pub fn lacks_partitions(&self) -> bool {
+        !self.combined.missing().is_empty()
+    }
+
     /// Whether the files lack a partition, or say that they may lack writes.
     pub fn is_incomplete(&self) -> bool {
-        !self.combined.missing().is_empty() || !self.may_lack().is_empty()
+        self.lacks_partitions() || !self.may_lack().is_empty()
     }
 
     /// Warns if these files may lack records that the operator expects of a whole restore.

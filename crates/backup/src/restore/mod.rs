@@ -249,6 +249,7 @@ impl Restorer<'_> {
         let plan = plan.for_cluster(client, self.only.is_some()).await?;
         let mut prepared = self.select(backup, plan, until.is_some())?;
         prepared.closes = closes;
+        prepared.stays_awaited = is_awaited && prepared.backup.lacks_partitions();
         prepared.plan.check_rights(client, prepared.records()).await?;
         if let Prepared { backup, plan: Plan { is_own: true, .. }, .. } = &prepared {
             if let Some(until) = until.filter(|until| *until > backup.last().at() && !is_continued) {
@@ -335,7 +336,8 @@ impl Restorer<'_> {
             closes: prepared.closes,
             ..typed
         };
-        let id = if self.is_whole() { mark::set(client, &source).await? } else { None };
+        let id =
+            if self.is_whole() && !prepared.stays_awaited { mark::set(client, &source).await? } else { None };
         if let Err(error) = self.write_records(client, prepared).await {
             let remedy = match id {
                 Some(_) if source.closes => format!(
@@ -370,6 +372,12 @@ impl Restorer<'_> {
                 "the cluster already has all keys of the backup as of {}; for deleted or lost ones, give --until an earlier time",
                 prepared.backup.last().at()
             ));
+        }
+        if prepared.stays_awaited {
+            note(
+                "note: the cluster still refuses applications, because these files lack partitions; restore those with \
+                 --keep-existing if you have them, and then let applications in with `evenkeel restore --abandon`",
+            );
         }
         match id {
             Some(id) => mark::clear(client, id).await,

@@ -27,6 +27,8 @@ pub struct Prepared {
     pub has_better: bool,
     /// Whether the cluster has no records of its own, so that it is to refuse applications until the end.
     pub closes: bool,
+    /// Whether the cluster goes on awaiting a restore afterwards, because this one lacks partitions.
+    pub stays_awaited: bool,
 }
 
 impl Prepared {
@@ -45,6 +47,7 @@ impl Prepared {
             differing: None,
             has_better: false,
             closes: false,
+            stays_awaited: false,
         })
     }
 
