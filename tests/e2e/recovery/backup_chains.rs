@@ -290,6 +290,24 @@ async fn a_cluster_that_was_started_over_serves_nothing_before_its_restore() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_restore_that_lacks_a_partition_leaves_the_cluster_closed() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("backup").display().to_string();
+    let old = empty_cluster().await;
+    fill(&old.client(), 50).await;
+    must(&old, &format!("backup {file} --partition 1")).await;
+    drop(old);
+
+    let new = Cluster::start(relaxed(1, 2).gateway("routing.await_restore", "true")).await;
+    until_printed(&new, "health", "has awaited a restore").await;
+    let (code, printed) = command(&new, &format!("restore {file}")).await;
+    assert!(code == 0 && printed.contains("still refuses applications"), "{printed}");
+    is_closed(&new, "was started over").await;
+    must(&new, "restore --abandon").await;
+    assert!(!records(&new.client()).await.is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_restore_grants_nothing_until_it_is_finished() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("backup").display().to_string();
