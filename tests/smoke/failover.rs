@@ -94,22 +94,22 @@ async fn a_restart_within_the_lease_grants_no_vote() {
     cluster.kill(1);
     cluster.restart(1);
     let port = cluster.ports.brokers[1].0;
-    let asks = |leadership_transfer: bool| VoteRequest {
+    let asks = |transfer_from: Option<RaftVote>| VoteRequest {
         group: 1,
         vote: Some(RaftVote { term: 1_000, node_id: 2, committed: false }),
         last_log_id: Some(LogId { term: 999, node_id: 2, index: 1_000_000 }),
-        leadership_transfer,
-        transfer_from: leadership_transfer.then_some(RaftVote { term: 999, node_id: 0, committed: true }),
+        leadership_transfer: transfer_from.is_some(),
+        transfer_from,
         pre_vote: false,
     };
-    let response = async |leadership_transfer| {
+    let response = async |transfer_from| {
         let mut broker =
             RaftClient::connect(format!("http://127.0.0.1:{port}")).await.map_err(|e| e.to_string())?;
-        let response = broker.vote(asks(leadership_transfer)).await.map_err(|e| e.to_string())?;
-        Ok::<bool, String>(response.into_inner().granted)
+        let response = broker.vote(asks(transfer_from)).await.map_err(|e| e.to_string())?;
+        Ok::<_, String>(response.into_inner())
     };
-    let granted = wait_until("the broker to answer", async || response(false).await).await;
-    assert!(!granted, "its leader may be reading by lease");
-    assert!(response(true).await.unwrap(), "a leader that hands over reads no more");
+    let refusal = wait_until("the broker to answer", async || response(None).await).await;
+    assert!(!refusal.granted, "its leader may be reading by lease");
+    assert!(response(refusal.vote).await.unwrap().granted, "a leader that hands over reads no more");
     cluster.resume(0);
 }
