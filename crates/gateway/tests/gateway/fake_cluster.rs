@@ -575,7 +575,8 @@ impl FakeCluster {
     fn write(&self, node: u64, write: &pb::Write) -> Option<write_result::Result> {
         let command = pb::Command::decode(write.command.clone()).unwrap();
         if command.verify_marker != 0 {
-            return Some(self.write_marker(write.partition_id, command.verify_marker));
+            let is_silent = self.state.lock().nodes[node as usize].manner == Manner::Silent;
+            return (!is_silent).then(|| self.write_marker(write.partition_id, command.verify_marker));
         }
         // Rules and raises are safe to repeat.
         let once = || v1::RequestId { client_id: rand::random(), sequence: 1 };

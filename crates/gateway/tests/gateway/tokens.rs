@@ -182,7 +182,13 @@ async fn every_stream_ends_when_its_token_is_revoked() {
     gateway.security.token_history().merge(&[hashed("scraper")]);
     sleep(MOMENT).await;
     calls.iter().for_each(|(path, call)| assert!(!call.is_finished(), "{path} has ended too early"));
-    routes.iter().for_each(|(path, route)| assert!(!route.is_finished(), "{path} has ended too early"));
+    for (path, route) in &mut routes {
+        assert!(
+            !route.is_finished(),
+            "{path} has ended too early: {:?}",
+            route.await.unwrap().unwrap().to_bytes()
+        );
+    }
 
     gateway.security.token_history().merge(&[hashed("operator")]);
     for (path, call) in calls {
