@@ -625,9 +625,11 @@ type StreamedRequest struct {
 	Operations []*BatchOperation `protobuf:"bytes,2,rep,name=operations,proto3" json:"operations,omitempty"`
 	RequestId  *v1.RequestId     `protobuf:"bytes,3,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	// How long the client will wait for the response. 0 for as long as the gateway lets requests wait.
-	TimeoutMs     uint32         `protobuf:"varint,4,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
-	Fence         *v1.Fence      `protobuf:"bytes,5,opt,name=fence,proto3" json:"fence,omitempty"`
-	Get           *v1.GetRequest `protobuf:"bytes,6,opt,name=get,proto3" json:"get,omitempty"`
+	TimeoutMs uint32         `protobuf:"varint,4,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
+	Fence     *v1.Fence      `protobuf:"bytes,5,opt,name=fence,proto3" json:"fence,omitempty"`
+	Get       *v1.GetRequest `protobuf:"bytes,6,opt,name=get,proto3" json:"get,omitempty"`
+	// The response may have any size, so it is never `too_large`. Other responses then wait behind it.
+	AnySize       bool `protobuf:"varint,7,opt,name=any_size,json=anySize,proto3" json:"any_size,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -702,6 +704,13 @@ func (x *StreamedRequest) GetGet() *v1.GetRequest {
 		return x.Get
 	}
 	return nil
+}
+
+func (x *StreamedRequest) GetAnySize() bool {
+	if x != nil {
+		return x.AnySize
+	}
+	return false
 }
 
 type StreamedRequests struct {
@@ -873,8 +882,11 @@ func (*StreamedResponse_Found) isStreamedResponse_Result() {}
 func (*StreamedResponse_TooLarge) isStreamedResponse_Result() {}
 
 type StreamedResponses struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Responses     []*StreamedResponse    `protobuf:"bytes,1,rep,name=responses,proto3" json:"responses,omitempty"`
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Responses []*StreamedResponse    `protobuf:"bytes,1,rep,name=responses,proto3" json:"responses,omitempty"`
+	// How many unanswered requests the client should have at most, until the next message. It grows with the requests that
+	// wait for a leader or a slow broker. 0 unless the stream was opened with `evenkeel-progress`.
+	Window        uint32 `protobuf:"varint,2,opt,name=window,proto3" json:"window,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -914,6 +926,13 @@ func (x *StreamedResponses) GetResponses() []*StreamedResponse {
 		return x.Responses
 	}
 	return nil
+}
+
+func (x *StreamedResponses) GetWindow() uint32 {
+	if x != nil {
+		return x.Window
+	}
+	return 0
 }
 
 // Lists the keys that have the prefix and lie in the range.
@@ -1298,7 +1317,7 @@ const file_evenkeel_v3_records_proto_rawDesc = "" +
 	"\bposition\x18\x02 \x01(\x04R\bposition\x126\n" +
 	"\aresults\x18\x03 \x03(\v2\x1c.evenkeel.v3.OperationResultR\aresults\x121\n" +
 	"\brevision\x18\x04 \x01(\v2\x15.evenkeel.v1.RevisionR\brevision\x12\x14\n" +
-	"\x05token\x18\x05 \x01(\x04R\x05token\"\x8b\x02\n" +
+	"\x05token\x18\x05 \x01(\x04R\x05token\"\xa6\x02\n" +
 	"\x0fStreamedRequest\x12\x10\n" +
 	"\x03tag\x18\x01 \x01(\x04R\x03tag\x12;\n" +
 	"\n" +
@@ -1309,7 +1328,8 @@ const file_evenkeel_v3_records_proto_rawDesc = "" +
 	"\n" +
 	"timeout_ms\x18\x04 \x01(\rR\ttimeoutMs\x12(\n" +
 	"\x05fence\x18\x05 \x01(\v2\x12.evenkeel.v1.FenceR\x05fence\x12)\n" +
-	"\x03get\x18\x06 \x01(\v2\x17.evenkeel.v1.GetRequestR\x03get\"L\n" +
+	"\x03get\x18\x06 \x01(\v2\x17.evenkeel.v1.GetRequestR\x03get\x12\x19\n" +
+	"\bany_size\x18\a \x01(\bR\aanySize\"L\n" +
 	"\x10StreamedRequests\x128\n" +
 	"\brequests\x18\x01 \x03(\v2\x1c.evenkeel.v3.StreamedRequestR\brequests\"\xe8\x01\n" +
 	"\x10StreamedResponse\x12\x10\n" +
@@ -1318,9 +1338,10 @@ const file_evenkeel_v3_records_proto_rawDesc = "" +
 	"\x05error\x18\x03 \x01(\v2\x17.evenkeel.v1.WriteErrorH\x00R\x05error\x120\n" +
 	"\x05found\x18\x04 \x01(\v2\x18.evenkeel.v2.GetResponseH\x00R\x05found\x12\x1d\n" +
 	"\ttoo_large\x18\x05 \x01(\bH\x00R\btooLargeB\b\n" +
-	"\x06result\"P\n" +
+	"\x06result\"h\n" +
 	"\x11StreamedResponses\x12;\n" +
-	"\tresponses\x18\x01 \x03(\v2\x1d.evenkeel.v3.StreamedResponseR\tresponses\"\x85\x02\n" +
+	"\tresponses\x18\x01 \x03(\v2\x1d.evenkeel.v3.StreamedResponseR\tresponses\x12\x16\n" +
+	"\x06window\x18\x02 \x01(\rR\x06window\"\x85\x02\n" +
 	"\vListRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\fR\x06prefix\x12!\n" +
 	"\fpartition_id\x18\x02 \x01(\rR\vpartitionId\x12\x1b\n" +

@@ -308,6 +308,9 @@ type RequestsClient interface {
 	// Many gets and writes on one stream. A message may carry any number of them. Each is served as its own call would be,
 	// and gets a response under its tag, in any order. A request that fails gets its own error, and the stream stays open.
 	// While a stream has as many in flight as the gateway accepts, those with a timeout are refused, and others wait unread.
+	//
+	// With the header `evenkeel-progress: true`, the gateway sends a message at least every 100 ms while it has a request
+	// of the stream or a part of one, and each message has a `window`. Such a stream is never left unread.
 	Stream(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[StreamedRequests, StreamedResponses], error)
 }
 
@@ -339,6 +342,9 @@ type RequestsServer interface {
 	// Many gets and writes on one stream. A message may carry any number of them. Each is served as its own call would be,
 	// and gets a response under its tag, in any order. A request that fails gets its own error, and the stream stays open.
 	// While a stream has as many in flight as the gateway accepts, those with a timeout are refused, and others wait unread.
+	//
+	// With the header `evenkeel-progress: true`, the gateway sends a message at least every 100 ms while it has a request
+	// of the stream or a part of one, and each message has a `window`. Such a stream is never left unread.
 	Stream(grpc.BidiStreamingServer[StreamedRequests, StreamedResponses]) error
 	mustEmbedUnimplementedRequestsServer()
 }

@@ -49,6 +49,8 @@ limits! {
     PARKED_BYTES = "parked_bytes", "PARKED_FULL", "bytes of writes that wait for a leader", AWAIT_LEADER;
     PARKED_STREAM_BYTES = "parked_stream_bytes", "PARKED_FULL", "bytes of streamed writes that wait for a leader", AWAIT_LEADER;
     WRITE_STREAMS = "write_streams", "TOO_MANY_WRITE_STREAMS", "write streams", "close some, or send more writes on each";
+    CLIENT_STREAMS = "client_streams", "TOO_MANY_WRITE_STREAMS", "request streams that show progress",
+        "close some clients, add gateways, or raise limits.connections_max";
     WATCHES = "watches", "TOO_MANY_WATCHERS", "watches", "close some, add gateways, or raise limits.watchers_max";
     WATCHED_PARTITIONS = "watched_partitions", "TOO_MANY_WATCHERS", "partitions, summed over all watches", FEWER_WATCHES;
     WATCH_FEEDS = "watch_feeds", "TOO_MANY_WATCHERS", "partitions, summed over all watched prefixes and keys", FEWER_WATCHES;

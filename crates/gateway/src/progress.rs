@@ -14,13 +14,18 @@ const INTERVAL: Duration = Duration::from_secs(5);
 
 type Messages<T> = BoxStream<'static, Result<T, Status>>;
 
+/// Whether a request with these headers wants to see progress.
+pub(crate) fn is_asked_for(headers: &http::HeaderMap) -> bool {
+    headers.get(HEADER).is_some_and(|value| value == "true")
+}
+
 /// Whether a request has asked for notifications.
 #[derive(Clone, Copy)]
 pub(crate) struct Notifications(bool);
 
 impl Notifications {
     pub(crate) fn of<Q>(request: &Request<Q>) -> Self {
-        Self(request.metadata().get(HEADER).is_some_and(|value| value == "true"))
+        Self(is_asked_for(request.metadata().as_ref()))
     }
 
     /// One follows the first message at once, so the client learns that this gateway sends them.

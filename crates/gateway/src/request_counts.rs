@@ -17,6 +17,7 @@ use tonic::{Code, Status};
 use crate::access::REQUEST_STREAM;
 use crate::admission::deadlines::{grpc_timeout, less_margin};
 use crate::metric_definitions::{MethodMetrics, OTHER_METHOD};
+use crate::progress;
 
 /// tonic's error for a request that is cancelled before its message is complete. Nobody receives it.
 const CANCELLED_IN_BODY: &str = "Missing%20request%20message.";
@@ -30,6 +31,8 @@ pub(crate) struct Count {
     /// The status so far, and how long the response took to begin.
     response: Option<(Code, Duration)>,
     is_counted: fn(Code) -> bool,
+    /// Whether only a refusal in the headers counts.
+    ends_unseen: bool,
 }
 
 impl Count {
@@ -40,6 +43,7 @@ impl Count {
             timeout: None,
             response: None,
             is_counted: |_| true,
+            ends_unseen: false,
         }
     }
 
@@ -50,6 +54,8 @@ impl Count {
             // A client that loses an optional stream sends its requests as calls, so no caller sees a failure.
             let is_optional = request.headers().contains_key(OPTIONAL_STREAM);
             count.is_counted = if is_optional { |_| false } else { |code| code != Code::Ok };
+            // A client that asks for progress sends the requests of a broken stream on the next one.
+            count.ends_unseen = progress::is_asked_for(request.headers());
         }
         count
     }
@@ -67,6 +73,9 @@ impl Count {
         let in_headers = grpc_status(response.headers());
         if response.headers().get(Status::GRPC_MESSAGE).is_none_or(|message| message != CANCELLED_IN_BODY) {
             self.respond(in_headers.unwrap_or(Code::Ok));
+        }
+        if self.ends_unseen && in_headers.is_none() {
+            self.is_counted = |_| false;
         }
         let mut open = in_headers.is_none().then_some(self);
         response.map(|body| {

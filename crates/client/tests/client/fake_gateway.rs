@@ -182,7 +182,7 @@ impl v3::requests_server::Requests for Gateway {
         let responses = responses.map(|response| async move {
             let (delay, responses) = response?;
             tokio::time::sleep(delay).await;
-            Ok(v3::StreamedResponses { responses })
+            Ok(v3::StreamedResponses { responses, ..Default::default() })
         });
         let is_worth_sending =
             |message: &v3::StreamedResponses| std::future::ready(!message.responses.is_empty());

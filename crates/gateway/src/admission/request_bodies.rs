@@ -17,6 +17,8 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -65,6 +67,20 @@ const PART_BYTES: usize = 256;
 /// Admits or refuses a request by its header. What it returns is held until the body has been read.
 pub(crate) type Gatekeeper =
     Arc<dyn Fn(&http::Request<Body>) -> Result<Option<Arrival>, Refusal> + Send + Sync>;
+
+/// Whether a part of a stream's next message has arrived. It is among the extensions of a call that stays open.
+#[derive(Clone, Default)]
+pub(crate) struct PartialMessage(Arc<AtomicBool>);
+
+impl PartialMessage {
+    pub(crate) fn exists(&self) -> bool {
+        self.0.load(Relaxed)
+    }
+
+    pub(crate) fn set(&self, exists: bool) {
+        self.0.store(exists, Relaxed);
+    }
+}
 
 /// A service whose request bodies share a budget with those of other services.
 #[derive(Clone)]
@@ -145,9 +161,12 @@ where
         let budget = if long_messages.is_some() { &self.streams_budget } else { &self.budget };
         let admission = request.extensions().get::<MemoryPermit>().cloned();
         let decompressor = is_gzip.then(|| Box::new(Decompressor::new(budget, self.message_bytes_max)));
+        let partial = long_messages
+            .is_some()
+            .then(|| request.extensions_mut().get_or_insert_default::<PartialMessage>().clone());
         let bounded = |body| {
             let body = BoundedBody::new(body, budget, long_messages);
-            Body::new(BoundedBody { decompressor, _admission: admission, _arrival: arrival, ..body })
+            Body::new(BoundedBody { decompressor, partial, _admission: admission, _arrival: arrival, ..body })
         };
         let held: fn(ServiceResult<S::Error>) -> ServiceResult<S::Error> = if is_gzip {
             |result| result.map(hold_until_sent).map(in_chunks).map(gzip::with_accepted_encodings)
@@ -175,6 +194,7 @@ struct BoundedBody<B> {
     /// Set for a stream, where messages follow each other and each counts by itself.
     long_messages: Option<Arc<Semaphore>>,
     queued: Option<LongMessagePermit>,
+    partial: Option<PartialMessage>,
     /// The permit that the request was admitted with, kept while the body may be unread.
     _admission: Option<MemoryPermit>,
     _arrival: Option<Arrival>,
@@ -192,6 +212,7 @@ impl<B> BoundedBody<B> {
             messages,
             long_messages,
             queued: None,
+            partial: None,
             _admission: None,
             _arrival: None,
         }
@@ -358,6 +379,9 @@ impl<B: HttpBody<Data = Bytes, Error = Status> + Unpin> HttpBody for BoundedBody
         let frame = ready!(self.poll_uncompressed(cx)?);
         if let Some(data) = frame.as_ref().and_then(Frame::data_ref) {
             self.charge(data).map_err(Status::from)?;
+            if let Some(partial) = &self.partial {
+                partial.set(self.messages.begun() > 0);
+            }
         }
         Poll::Ready(frame.map(Ok))
     }

@@ -57,9 +57,14 @@ impl StreamShare {
     /// Whether so many of its writes wait for leaders that another one would leave too little of its share to
     /// partitions that have a leader.
     pub(crate) fn is_full_of_waiting(&self, waiting: usize) -> bool {
-        let free = self.pool.writes_max.saturating_sub(self.pool.writes.load(Relaxed));
-        let most = (self.writes + free).clamp(self.share(), STREAM_WRITES_MAX);
+        let most = self.capacity();
         waiting >= most - most / ALWAYS_FREE_SHARE
+    }
+
+    /// What it may have as long as the other streams take no more.
+    pub(crate) fn capacity(&self) -> usize {
+        let free = self.pool.writes_max.saturating_sub(self.pool.writes.load(Relaxed));
+        (self.writes + free).clamp(self.share(), STREAM_WRITES_MAX)
     }
 
     /// What it may have if all streams want more.

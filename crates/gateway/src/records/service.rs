@@ -38,7 +38,7 @@ use crate::admission::request_bodies::Gatekeeper;
 use crate::admission::responses::{ResponseBudget, connection_of, with_permit};
 use crate::admission::watchers::Watchers;
 use crate::limit;
-use crate::options::{Limits, Options};
+use crate::options::{Limits, Options, bound};
 use crate::refusals::Refusal;
 use crate::restore_gate::Scope;
 use crate::rights::{Authentication, Rights, names_restore};
@@ -65,7 +65,10 @@ pub(crate) struct RecordsService {
     feeds: Feeds,
     pub(crate) responses: ResponseBudget,
     pages: PagePermits,
+    /// Request streams whose requests may wait unread.
     pub(super) write_streams: Budget,
+    /// Request streams that are [paced](super::stream).
+    pub(super) client_streams: Budget,
     pub(super) slow_watcher_timeout: Duration,
     pub(super) stopping: CancellationToken,
     /// Held during the search for a cut.
@@ -84,7 +87,10 @@ impl RecordsService {
     ) -> Arc<Self> {
         let memory = router.memory;
         let responses = ResponseBudget(router.usage.budget(limit::RESPONSE_BYTES, memory.responses));
+        // A client opens the successor of a stream before it closes that.
+        let client_streams = 2 * bound(options.limits.connections_max);
         Arc::new_cyclic(|this| Self {
+            client_streams: router.usage.budget(limit::CLIENT_STREAMS, client_streams),
             this: this.clone(),
             write_streams: router.usage.budget(limit::WRITE_STREAMS, memory.write_streams),
             router,

@@ -431,6 +431,20 @@ async fn streams_are_bounded_and_finish_on_shutdown() {
     assert_eq!((refused.code(), info.reason.as_str()), (Code::ResourceExhausted, "TOO_MANY_WRITE_STREAMS"));
     assert_eq!(info.metadata["limit"], open.len().to_string());
     assert_eq!(optional, Some(open.len().div_ceil(2)));
+    // Those that ask for progress have a limit of their own, and are served meanwhile.
+    let mut paced = Vec::new();
+    for _ in 0..=STREAMS_MAX {
+        let (messages, receiver) = mpsc::channel(1);
+        let mut request = tonic::Request::new(ReceiverStream::new(receiver));
+        request.metadata_mut().insert("evenkeel-progress", "true".parse().unwrap());
+        paced.push(Writes {
+            messages,
+            results: harness.requests().stream(request).await.unwrap().into_inner(),
+        });
+    }
+    paced[STREAMS_MAX].send(vec![write(1, vec![put(&key, "a")])]).await;
+    assert!(paced[STREAMS_MAX].results.message().await.unwrap().unwrap().window > 0);
+    drop(paced);
     let mut last = open.pop().unwrap();
     drop(open);
     last.send(vec![write(1, vec![put(&key, "a")])]).await;

@@ -91,6 +91,7 @@ impl FakeGateway {
         };
         Ok(v3::StreamedResponses {
             responses: vec![v3::StreamedResponse { tag: request.tag, result: Some(result) }],
+            ..Default::default()
         })
     }
 }

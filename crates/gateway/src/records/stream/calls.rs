@@ -136,7 +136,7 @@ async fn serve(
     rights: &Rights,
     Call { request, deadline, partition_load, .. }: Call,
 ) -> Result<(Response, Option<MemoryPermit>), Refusal> {
-    let StreamedRequest { operations, request_id, fence, get, .. } = request;
+    let StreamedRequest { operations, request_id, fence, get, any_size, .. } = request;
     let _permit = for_part_of_connection(service.admit()?, rights.connection.as_ref(), partition_load)?;
     let mut response = if let Some(get) = get {
         if !operations.is_empty() || fence.is_some() {
@@ -168,7 +168,7 @@ async fn serve(
         written
     };
     let bytes = response.encoded_len();
-    if bytes > FOUND_BYTES_MAX {
+    if bytes > FOUND_BYTES_MAX && !any_size {
         return Ok((Response::TooLarge(true), None));
     }
     if let Response::Found(found) = &mut response

@@ -35,6 +35,11 @@ impl StreamLoad {
         self.share.share()
     }
 
+    /// How many writes the stream may have in flight now.
+    pub(super) fn capacity(&self) -> usize {
+        self.share.capacity()
+    }
+
     pub(super) fn is_idle(&self) -> bool {
         self.share.is_idle()
     }

@@ -10,11 +10,15 @@
 //! A message carries whatever responses are ready when the connection polls. Backpressure means not reading:
 //! while the writes or the calls are at their limit, and while the client reads no responses.
 //! [`crate::admission::unread_streams`] handles a client that never does.
+//!
+//! A client that asks for progress gets a [paced](pacing) stream instead. That is always read, and tells its client how
+//! much to send.
 
 mod calls;
 mod inbox;
 mod load;
 mod outbox;
+mod pacing;
 mod partition_loads;
 mod writes;
 
@@ -38,12 +42,14 @@ use tonic::{Request, Status};
 use self::calls::{Call, StreamedCalls};
 use self::inbox::Inbox;
 use self::outbox::{Ended, Outbox};
+use self::pacing::Pacing;
 use self::partition_loads::{Claim, PartitionLoads};
 use self::writes::{PlainWrite, StreamedWrites};
 use crate::admission::budget::Permit;
 use crate::admission::ingress::Turn;
 use crate::admission::unread_streams::DropIfUnread;
 use crate::limit::{Full, WRITE_STREAMS};
+use crate::progress;
 use crate::records::service::RecordsService;
 use crate::refusals::Refusal;
 use crate::rights::Rights;
@@ -59,10 +65,14 @@ pub(crate) struct RequestStream<S> {
     /// Of both the writes and the calls.
     partition_loads: PartitionLoads,
     outbox: Outbox,
+    /// Set if the client has asked for progress.
+    pacing: Option<Pacing>,
     stopping: Pin<Box<WaitForCancellationFutureOwned>>,
     isolated: BoxFuture<'static, ()>,
     /// Why the stream takes no more requests.
     ending: Option<fn() -> Refusal>,
+    /// A gateway that is isolated shows no progress, so that the client takes its requests elsewhere if it can.
+    is_isolated: bool,
     /// What the stream ends with.
     failure: Option<Status>,
     _open: Permit,
@@ -78,20 +88,32 @@ impl RecordsService {
         S: Stream<Item = Result<StreamedRequests, Status>> + Unpin + Send + 'static,
     {
         let rights = self.rights(&request)?;
-        // A stream has no end, so each of its requests has a deadline of its own.
-        let deadline = Instant::now() + self.router.park_timeout;
-        let is_optional = request.metadata().contains_key(OPTIONAL_STREAM);
+        let is_paced = progress::is_asked_for(request.metadata().as_ref());
+        // A paced stream opens at once, because its client would take a wait for silence.
+        let open = if is_paced {
+            self.client_streams.acquire(1).map_err(Refusal::Full)?
+        } else {
+            self.admit_unpaced(request.metadata().contains_key(OPTIONAL_STREAM)).await?
+        };
+        self.router.isolation.admit().await?;
+        let service = self.this.upgrade().ok_or(Refusal::Stopping)?;
+        let turn = request.extensions().get().cloned().unwrap_or_default();
+        let pacing = is_paced.then(|| Pacing::new(request.extensions().get().cloned().unwrap_or_default()));
+        let mut stream = RequestStream::new(service, request.into_inner(), rights, turn, open);
+        stream.pacing = pacing;
+        let stream = DropIfUnread::new(stream, self.slow_watcher_timeout);
+        Ok(if is_paced { stream.charged_to(self.write_streams.clone()) } else { stream })
+    }
+
+    /// Waits for the first broker.
+    async fn admit_unpaced(&self, is_optional: bool) -> Result<Permit, Refusal> {
         // The client of an optional stream falls back to calls, so the limit does not count as reached.
         let half = Full { limit: WRITE_STREAMS, capacity: self.write_streams.capacity() / 2 };
         let streams = &self.write_streams;
         let open = if is_optional { streams.try_acquire_spare().ok_or(half) } else { streams.acquire(1) };
         let open = open.map_err(Refusal::Full)?;
-        self.router.partitions_count(deadline).await?;
-        self.router.isolation.admit().await?;
-        let service = self.this.upgrade().ok_or(Refusal::Stopping)?;
-        let turn = request.extensions().get().cloned().unwrap_or_default();
-        let stream = RequestStream::new(service, request.into_inner(), rights, turn, open);
-        Ok(DropIfUnread::new(stream, self.slow_watcher_timeout))
+        self.router.partitions_count(Instant::now() + self.router.park_timeout).await?;
+        Ok(open)
     }
 }
 
@@ -110,6 +132,8 @@ where
             calls: StreamedCalls::new(),
             partition_loads: PartitionLoads::default(),
             outbox: Outbox::new(Arc::clone(router)),
+            pacing: None,
+            is_isolated: false,
             stopping: Box::pin(service.stopping.clone().cancelled_owned()),
             isolated: Box::pin(router.isolation.clone().begun()),
             ending: None,
@@ -127,7 +151,7 @@ where
     /// Whether the next request is left unread for now. One that has a timeout is refused instead, as its call would be,
     /// because the age of the unread requests behind it would be unknown.
     fn is_blocked(&self) -> bool {
-        self.inbox.peek().is_some_and(|next| next.timeout_ms == 0) && self.is_full()
+        self.pacing.is_none() && self.inbox.peek().is_some_and(|next| next.timeout_ms == 0) && self.is_full()
     }
 
     /// Starts what has been read, and reads on, until the stream is full.
@@ -178,7 +202,7 @@ where
         now: Instant,
     ) -> Result<(), Refusal> {
         let router = &self.service.router;
-        let claim = self.claim(&request, topology);
+        let claim = self.claim(&request, topology, now);
         let load = &self.writes.load;
         if is_full && !self.partition_loads.fits_reserve(claim, load.share(), topology.partitions_count) {
             return Err(Refusal::GatewayOverloaded);
@@ -208,16 +232,19 @@ where
                 self.calls.push(Call { request, deadline, claim, partition_load });
             }
         }
+        if let Some(pacing) = &mut self.pacing {
+            pacing.window.begin(claim);
+        }
         Ok(())
     }
 
     /// What a request counts for, by its first key.
-    fn claim(&self, request: &StreamedRequest, topology: &Topology) -> Claim {
+    fn claim(&self, request: &StreamedRequest, topology: &Topology, now: Instant) -> Claim {
         let key = request.get.as_ref().map(|get| &get.key).or_else(|| request.operations.first()?.key());
         let key = key.filter(|_| topology.partitions_count > 0);
         let partition =
             key.map_or(PartitionId(0), |key| self.service.router.partitioner(topology.owners())(key));
-        Claim::new(partition, request.encoded_len())
+        Claim::new(partition, request.encoded_len(), now)
     }
 
     /// `None` unless the batch is valid.
@@ -246,7 +273,20 @@ where
 
     fn end(&mut self, ended: Ended, now: Instant) {
         self.partition_loads.end(ended.claim);
+        if let Some(pacing) = &mut self.pacing {
+            pacing.window.end(ended.claim);
+        }
         self.outbox.end(ended, now);
+    }
+
+    /// The responses that are ready, or else an empty message if a paced stream is due to show progress.
+    fn next_message(&mut self, cx: &mut Context<'_>) -> Option<(StreamedResponses, Option<MemoryPermit>)> {
+        let ready = self.outbox.take();
+        let Some(pacing) = &mut self.pacing else { return ready };
+        let (mut message, permit) =
+            ready.or_else(|| (!self.is_isolated && pacing.is_progress_due(cx)).then(Default::default))?;
+        message.window = pacing.send(self.writes.load.capacity(), self.writes.replaying());
+        Some((message, permit))
     }
 }
 
@@ -289,6 +329,7 @@ where
                 this.ending = Some(|| Refusal::Stopping);
             } else if this.isolated.as_mut().poll(cx).is_ready() {
                 this.ending = Some(|| Refusal::Isolated);
+                this.is_isolated = true;
             }
             // A client that sends nothing more has lost nothing.
             if let Some(ending) = this.ending.filter(|_| this.inbox.is_open()) {
@@ -304,7 +345,7 @@ where
             // Polls those that have only just begun.
             this.collect_writes(cx);
         }
-        if let Some(message) = this.outbox.take() {
+        if let Some(message) = this.next_message(cx) {
             return Poll::Ready(Some(Ok(message)));
         }
         let is_idle =

@@ -97,7 +97,7 @@ impl Outbox {
         let responses = std::mem::take(&mut self.responses);
         let permits = std::mem::take(&mut self.permits);
         let permit = (!permits.is_empty()).then(|| Arc::new(permits) as MemoryPermit);
-        Some((StreamedResponses { responses }, permit))
+        Some((StreamedResponses { responses, window: 0 }, permit))
     }
 
     fn push(&mut self, tag: u64, response: Response) {

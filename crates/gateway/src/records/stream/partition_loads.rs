@@ -5,6 +5,7 @@
 
 use evenkeel_protocol::PartitionId;
 use foldhash::HashMap;
+use tokio::time::Instant;
 
 use super::load::STREAM_BYTES_MAX;
 use crate::admission::stream_shares::{ALWAYS_FREE_SHARE, STREAM_WRITES_MAX};
@@ -16,12 +17,14 @@ const UNIT_BYTES: usize = STREAM_BYTES_MAX / STREAM_WRITES_MAX;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Claim {
     partition: PartitionId,
-    units: usize,
+    pub(super) units: usize,
+    /// When the stream read it.
+    pub(super) at: Instant,
 }
 
 impl Claim {
-    pub(super) fn new(partition: PartitionId, request_bytes: usize) -> Self {
-        Self { partition, units: request_bytes.div_ceil(UNIT_BYTES).max(1) }
+    pub(super) fn new(partition: PartitionId, request_bytes: usize, at: Instant) -> Self {
+        Self { partition, units: request_bytes.div_ceil(UNIT_BYTES).max(1), at }
     }
 }
 
@@ -59,8 +62,8 @@ mod tests {
         // A share of writes, a request's size, and how many fit the reserve of one of 12 partitions.
         for (share, bytes, expected) in [(4_096, 100, 85), (4_096, 64 << 10, 5), (8, 100, 1), (8, 5_000, 0)] {
             let mut loads = PartitionLoads::default();
-            let claim = Claim::new(PartitionId(1), bytes);
-            loads.begin(Claim::new(PartitionId(2), STREAM_BYTES_MAX));
+            let claim = Claim::new(PartitionId(1), bytes, Instant::now());
+            loads.begin(Claim::new(PartitionId(2), STREAM_BYTES_MAX, Instant::now()));
             let admit = |_: &usize| loads.fits_reserve(claim, share, 12) && loads.begin(claim) > 0;
             assert_eq!((0..).take_while(admit).count(), expected, "{share}, {bytes}");
         }

@@ -47,6 +47,29 @@ impl Leaderless {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_paced_stream_shows_progress_only_while_it_has_a_request_or_a_part_of_one() {
+    let Leaderless { client, mut results, _publish, .. } = Leaderless::new();
+    let partial = crate::admission::request_bodies::PartialMessage::default();
+    results.pacing = Some(Pacing::new(partial.clone()));
+    let mut next = async || {
+        let longest = pacing::PROGRESS_INTERVAL + Duration::from_millis(2);
+        tokio::time::timeout(longest, results.next()).await.ok().map(|next| next.unwrap().unwrap().0)
+    };
+    assert_eq!(next().await, None);
+    partial.set(true);
+    assert_eq!(next().await, Some(StreamedResponses { responses: Vec::new(), window: 2_048 }));
+    partial.set(false);
+    let write =
+        StreamedRequest { tag: 7, operations: vec![delete(1)], timeout_ms: 1_000, ..Default::default() };
+    client.unbounded_send(Ok(StreamedRequests { requests: vec![write] })).unwrap();
+    for _ in 0..9 {
+        assert_eq!(next().await, Some(StreamedResponses { responses: Vec::new(), window: 2_049 }));
+    }
+    assert_eq!(next().await.unwrap().responses[0].tag, 7);
+    assert_eq!(next().await, None);
+}
+
 #[tokio::test]
 async fn parked_stream_writes_take_no_permits_from_calls() {
     let Leaderless { router, client, mut results, _publish } = Leaderless::new();

@@ -263,7 +263,7 @@ impl StreamedWrites {
             Reply::Numbered { replies: self.completions_tx.clone(), number, wanted: Arc::downgrade(&wanted) };
         let EncodedCommand { ref bytes, cost, origin, .. } = sent.command;
         let wait = Wait { origin, from: sent.at, until: sent.deadline };
-        let is_bulk = is_bulk(self.queued.len(), self.load.bytes());
+        let is_bulk = is_bulk(self.queued.len(), self.load.bytes() - bytes.len());
         let is_queued = (self.router.links.get(target))
             .is_some_and(|link| link.queue_write(sent.partition, bytes.clone(), cost, is_bulk, wait, reply));
         if is_queued {
@@ -319,7 +319,7 @@ impl StreamedWrites {
     }
 }
 
-/// Whether a stream with so much in flight is a bulk load, which brokers slow down first and for seconds. With less, the
+/// Whether a stream with so much else in flight is a bulk load, which brokers slow down first and for seconds. With less, the
 /// short delays of other writes keep it to a rate that compaction sustains.
 fn is_bulk(writes: usize, bytes: usize) -> bool {
     writes >= BULK_WRITES_MIN || bytes >= BULK_BYTES_MIN
