@@ -2,7 +2,10 @@ package evenkeel
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"slices"
+	"time"
 
 	v1 "evenkeel/v1"
 	v3 "evenkeel/v3"
@@ -13,31 +16,78 @@ type batch struct {
 	cluster *cluster
 	fence   *v1.Fence
 	ops     []Op
-	id      *v1.RequestId
-	doubt   doubt
+	// loan is zero until the batch is first sent.
+	loan  loan
+	doubt doubt
+	// wasLogged means that its partition has seen its id.
+	wasLogged bool
 }
 
 func (s *Store) newBatch(ops []Op) *batch {
-	return &batch{cluster: s.cluster, fence: s.fence, ops: ops, id: s.cluster.requestIDs.borrow(takesLock(ops))}
+	return &batch{cluster: s.cluster, fence: s.fence, ops: ops}
 }
 
 func takesLock(ops []Op) bool { return len(ops) == 1 && ops[0].kind == opLock }
 
-func (b *batch) finish() { b.cluster.requestIDs.giveBack(b.id) }
+func (b *batch) finish() {
+	if b.loan.id.client != 0 {
+		b.cluster.requestIDs.giveBack(b.loan, b.writtenKeys(), !b.wasLogged && b.doubt.since != 0, b.wasLogged)
+	}
+}
+
+func (b *batch) writtenKeys() (keys []string) {
+	for _, op := range b.ops {
+		if op.kind != opGet && op.kind != opCheck {
+			keys = append(keys, op.key)
+		}
+	}
+	return keys
+}
+
+// borrowID gives the batch an id with which no abandoned write of its keys can be applied after it.
+func (b *batch) borrowID(ctx context.Context, deadline time.Time) error {
+	for b.loan.id.client == 0 {
+		var first *barrier
+		if b.loan, first = b.cluster.requestIDs.borrow(b.writtenKeys(), takesLock(b.ops)); first == nil {
+			break
+		}
+		// Whether the condition holds does not matter.
+		check := Op{kind: opCheck, key: first.key, conditions: []*v1.Precondition{{Condition: &v1.Precondition_MustExist{MustExist: true}}}}
+		request := &v3.WriteRequest{RequestId: first.id.message(), Operations: []*v3.BatchOperation{check.message()}}
+		call := &call{method: v3.Records_Write_FullMethodName, isOrdinary: true, deadline: deadline}
+		if _, err := invokeShared(ctx, b.cluster, call, request, (*v3.StreamedResponse).GetWritten); !wasLogged(err) {
+			return err
+		}
+		b.cluster.requestIDs.passed(first)
+	}
+	return nil
+}
+
+// wasLogged reports whether a write with this result has reached its partition's log.
+func wasLogged(err error) bool {
+	refusal, ok := errors.AsType[*RefusedError](err)
+	return err == nil || ok && slices.Contains([]string{"PRECONDITION_FAILED", "SUPERSEDED", "REQUEST_ID_REUSED"}, refusal.Reason)
+}
 
 func (b *batch) send(ctx context.Context) ([]Result, error) {
-	call := &call{method: v3.Records_Write_FullMethodName, isOrdinary: !takesLock(b.ops)}
+	deadline := b.cluster.deadline(ctx, 0)
+	call := &call{method: v3.Records_Write_FullMethodName, isOrdinary: !takesLock(b.ops), deadline: deadline}
 	if !onlyReads(b.ops) {
 		call.doubt = &b.doubt
 	}
-	request := &v3.WriteRequest{RequestId: b.id, Fence: b.fence}
+	request := &v3.WriteRequest{Fence: b.fence}
 	for _, op := range b.ops {
 		if err := op.validate(); err != nil {
 			return nil, err
 		}
 		request.Operations = append(request.Operations, op.message())
 	}
+	if err := b.borrowID(ctx, deadline); err != nil {
+		return nil, err
+	}
+	request.RequestId = b.loan.id.message()
 	response, err := invokeShared(ctx, b.cluster, call, request, (*v3.StreamedResponse).GetWritten)
+	b.wasLogged = b.wasLogged || wasLogged(err)
 	if err != nil {
 		return nil, err
 	}

@@ -42,8 +42,10 @@ type cluster struct {
 	credentials             *credentials
 	log                     logger
 	links                   links
-	requestIDs              requestIDs
-	holdings                holdings
+	// lanes maps each laneKey that has been used to its *lane.
+	lanes      sync.Map
+	requestIDs requestIDs
+	holdings   holdings
 	// releaseWaits is for how long callers have waited for releases since a call last succeeded.
 	releaseWaits atomic.Int64
 	// attempts counts those of calls that are in flight.
@@ -128,6 +130,8 @@ type call struct {
 	method string
 	// timeout replaces the client's, for a context without a deadline.
 	timeout time.Duration
+	// deadline replaces both, unless it is zero.
+	deadline time.Time
 	// attemptTimeout replaces the client's.
 	attemptTimeout time.Duration
 	// doubt is nil unless the call writes.
@@ -149,72 +153,79 @@ type call struct {
 // An attempt is one request to one address.
 type attempt struct {
 	route
+	index    int32
 	identity *identity
-	// The timeout counts from began, which is an uptime.
-	began, timeout time.Duration
-	// next is the address to probe if this one seems silent. It is empty for an attempt that waits for its timeout.
-	next string
-	// call is nil for a stream.
+	// The timeout of a single call counts from began. On a stream, it waits until the call's deadline. Both are uptimes.
+	began, timeout, deadline time.Duration
+	// offset counts the gateways that have turned the call away in this round.
+	offset int32
+	// endsIfSilent means that a single call ends before its timeout if a stream finds its gateway silent.
+	endsIfSilent bool
+	// call is nil for a subscription.
 	call *call
+
+	// wasLost means that the attempt was also sent on a stream that has ended without its response.
+	wasLost bool
+	// leave replaces the stream that has responded, if one has.
+	leave func()
+}
+
+func (a *attempt) wentTo(r *ring, index int32) {
+	a.index = index
+	a.address = r.addresses[index]
 }
 
 // invoke makes a unary call.
 func (c *cluster) invoke(ctx context.Context, call *call, request, response proto.Message) error {
 	call.size = proto.Size(request)
-	return c.retry(ctx, call, c.gateways, func(a attempt) *failure {
-		return c.onLink(a, func(l *link, silent context.Context) *failure { return l.invoke(ctx, silent, a, request, response) })
-	})
+	return c.retry(ctx, call, c.gateways, func(a *attempt) *failure { return c.invokeOnce(ctx, a, request, response) })
 }
 
-// onLink makes an attempt, which must end as one that has timed out once silent has ended.
-func (c *cluster) onLink(a attempt, send func(l *link, silent context.Context) *failure) (f *failure) {
+func (c *cluster) invokeOnce(ctx context.Context, a *attempt, request, response proto.Message) *failure {
+	return c.onLink(a, func(l *link, silent context.Context) *failure { return l.invoke(ctx, silent, a, request, response) })
+}
+
+// onLink makes an attempt that is no request on a stream. It must end as one that has timed out once silent has ended.
+func (c *cluster) onLink(a *attempt, send func(l *link, silent context.Context) *failure) (f *failure) {
 	l, err := c.links.acquire(a.route, a.identity.tls)
 	if err != nil {
 		return &failure{code: codes.Unavailable, message: err.Error()}
 	}
-	before := l.responses.Load()
+	defer c.links.release(l)
 	silent := context.Background()
-	if a.call != nil && a.call.size > streamedBytesMax {
-		// On a slow link, a health check would wait behind it.
-		l.liveness.heard(a.began + min(transferTime(a.call.size), a.timeout))
+	if a.endsIfSilent {
+		silent = l.silent
+		end := c.beginSingle()
+		defer func() { end(uptime()-a.began, f == nil) }()
 	}
-	if a.next != "" {
-		silent = c.beginWait(l, a.next)
-		defer l.liveness.endWait()
+	before := l.responses.Load()
+	if f = send(l, silent); f == nil || f.fromEvenkeel {
+		l.responses.Add(1)
 	}
-	defer func() {
-		ended := uptime()
-		if f == nil || f.fromEvenkeel {
-			l.responded(ended)
+	if f != nil {
+		c.noteFailure(l, f)
+		// After an outage TCP may wait long before it sends again. The stream looks after the connection that it uses.
+		if l.purpose != forCalls && f.isSilence() && a.timeout >= time.Second && l.responses.Load() == before {
+			c.links.forget(l)
 		}
-		if f == nil && a.call != nil && !a.call.isLongPoll {
-			l.liveness.succeededAfter(ended - a.began)
-		}
-		if f != nil {
-			f.linkWasSilent = l.responses.Load() == before
-			if f.isTransient() {
-				c.search(l)
-			}
-		}
-		if f != nil && f.isSilence() && a.timeout >= time.Second && f.linkWasSilent && c.links.retire(l) {
-			c.spawn(func() { c.releaseRetired(l) })
-		} else {
-			c.links.release(l)
-		}
-	}()
-	return send(l, silent)
+	}
+	return f
 }
 
-func (l *link) responded(at time.Duration) {
-	l.responses.Add(1)
-	l.liveness.heard(at)
+// noteFailure looks for a better connection if the failure may be due to this one.
+func (c *cluster) noteFailure(l *link, f *failure) {
+	if l.keepsAddresses && !f.sent && !f.fromEvenkeel {
+		c.links.forget(l)
+	} else if f.isTransient() {
+		c.search(l)
+	}
 }
 
 func transferTime(bytes int) time.Duration {
 	return time.Duration(bytes) * time.Second / bytesPerSecondMin
 }
 
-func (l *link) invoke(ctx, silent context.Context, a attempt, request, response proto.Message) *failure {
+func (l *link) invoke(ctx, silent context.Context, a *attempt, request, response proto.Message) *failure {
 	ctx, cancel := context.WithTimeout(outgoing(ctx, a.identity, a.call.header...), a.began+a.timeout-uptime())
 	defer cancel()
 	defer context.AfterFunc(silent, cancel)()
@@ -233,11 +244,19 @@ func (l *link) invoke(ctx, silent context.Context, a attempt, request, response 
 	}
 }
 
+// deadline returns when a call must end. The timeout replaces the client's, unless it is 0.
+func (c *cluster) deadline(ctx context.Context, timeout time.Duration) time.Time {
+	if deadline, ok := ctx.Deadline(); ok {
+		return deadline
+	}
+	return time.Now().Add(cmp.Or(timeout, c.timeout))
+}
+
 // retry makes attempts at the ring's addresses until one succeeds, Evenkeel refuses, or the time is up.
-func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(attempt) *failure) error {
-	deadline, ok := ctx.Deadline()
-	if !ok {
-		deadline = time.Now().Add(cmp.Or(call.timeout, c.timeout))
+func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(*attempt) *failure) error {
+	deadline := call.deadline
+	if deadline.IsZero() {
+		deadline = c.deadline(ctx, call.timeout)
 	}
 	transfer := min(transferTime(call.size), time.Until(deadline)/2)
 	patience := max(cmp.Or(call.attemptTimeout, c.attemptTimeout), transfer)
@@ -249,7 +268,7 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(atte
 		tlsFailures int
 	)
 	if call.pace == paceLarge {
-		// The attempt then waits as long, and does not probe the gateway.
+		// The attempt then waits as long, even if the gateway seems silent.
 		silence = largeRecordTimeouts * c.attemptTimeout
 	}
 	if r == c.gateways {
@@ -260,21 +279,23 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(atte
 		if err := c.ended(ctx); err != nil {
 			return gaveUp(call.method, d, last, lastAt, err)
 		}
-		a := attempt{
+		left := time.Until(deadline)
+		a := &attempt{
 			route:    route{r.addresses[index], call.purpose},
+			index:    index,
 			identity: c.credentials.current(),
 			began:    uptime(),
 			// Under load responses are late, and a retry adds to the load. So attempts get longer.
-			timeout: min(max(patience, silence), time.Until(deadline)),
-			call:    call,
+			timeout: min(max(patience, silence), left),
+			offset:  int32((failures - 1) % len(r.addresses)),
+			// Only once, so that a wrong verdict cannot keep a call from succeeding.
+			endsIfSilent: silence == 0 && !call.isLongPoll && call.size <= smallBytesMax,
+			call:         call,
 		}
+		a.deadline = a.began + left
 		// A new connection may be refused, so every other round of the gateways uses the usual ones.
 		if call.isRenewal && c.wasBusy.Load() && (failures-1)/len(r.addresses)%2 == 0 {
 			a.purpose = forRenewals
-		}
-		// Only once, so that a wrong verdict cannot keep a call from succeeding.
-		if silence == 0 && !call.isLongPoll {
-			a.next = r.addresses[r.next(index)]
 		}
 		// No lease depends on when a read was sent, so reads save the system call.
 		var sent instant
@@ -287,10 +308,16 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(atte
 		f := send(a)
 		c.attempts.Add(-1)
 		ended := uptime()
-		if f == nil || f.sent {
+		if index = a.index; failures == 1 {
+			first = index
+		}
+		if f == nil || f.sent || a.wasLost {
 			call.sent = sent
 		}
 		if call.doubt != nil {
+			if a.wasLost && d.since == 0 {
+				d.since = sent
+			}
 			d.note(f, sent)
 		}
 		if f == nil {
@@ -302,7 +329,7 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(atte
 			}
 			return nil
 		}
-		f.explainTLS(a)
+		f.explainTLS(a.identity)
 		if f.isAboutTLS {
 			tlsFailures++
 		} else {
@@ -327,12 +354,14 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(atte
 		}
 		if err := c.ended(ctx); err != nil && !errors.Is(err, context.DeadlineExceeded) {
 			// Callers that cancel before the attempt's timeout would stay with a silent gateway for ever.
-			if !call.isLongPoll {
+			if !call.isLongPoll && !f.isOfLane {
 				r.failed(index, a.began, ended)
 			}
 			return gaveUp(call.method, d, nil, "", err)
 		}
-		r.failed(index, a.began, ended)
+		if !f.isOfLane && r.failed(index, a.began, ended) && a.leave != nil {
+			a.leave()
+		}
 		var pause time.Duration
 		if failures >= len(r.addresses) || f.isOverload() {
 			pause = max(backoff(failures), f.retryAfter)
@@ -356,7 +385,7 @@ func (d *doubt) note(f *failure, sent instant) {
 }
 
 // isFinal tells the failures that end a call or a stream from those after which another attempt may succeed.
-func (c *cluster) isFinal(a attempt, f *failure) bool {
+func (c *cluster) isFinal(a *attempt, f *failure) bool {
 	return !f.isTransient() && (f.code != codes.Unauthenticated || !c.credentials.isRotating(a.identity))
 }
 

@@ -66,8 +66,8 @@ func WithFence(fence Fence) Option { return func(c *config) { c.fence = &fence }
 // WithTimeout limits the calls whose context has no deadline, and [Client.Close]. The default is 15 s.
 func WithTimeout(d time.Duration) Option { return func(c *config) { c.timeout = d } }
 
-// WithAttemptTimeout sets how long a call first waits for a response before it tries the next gateway. The default is 2 s.
-// A call leaves a gateway sooner if that also leaves a health check unanswered, while another one serves.
+// WithAttemptTimeout bounds how long a gateway may be silent before a call tries the next one. The default is 2 s.
+// A gateway shows that it is working on a get or a write, so those wait for it until their deadline.
 func WithAttemptTimeout(d time.Duration) Option { return func(c *config) { c.attemptTimeout = d } }
 
 // WithLogger sets where background work reports what it retries. The default is [slog.Default].

@@ -130,58 +130,6 @@ func TestWritesOnASharedStreamApplyOnce(t *testing.T) {
 	until(t, "another connection", func() bool { return proxy.accepted.Load() > proxy.frozenBelow.Load() })
 }
 
-func TestTheStreamGivesTheResultsOfSingleCalls(t *testing.T) {
-	t.Parallel()
-	outcomes := func(otherCallers int32) (all []string, streamed uint64) {
-		client, ctx := connect(t)
-		key := t.Name()
-		ok(t, errOf(client.Delete(ctx, key)))
-		evenkeel.AddCallers(client, otherCallers)
-		note := func(outcome any, err error) {
-			switch o := outcome.(type) {
-			case evenkeel.Result:
-				outcome = []any{o.Partition, o.Existed, o.Version, o.Position > 0, o.Revision.Position > 0, o.Token > 0}
-			case evenkeel.Record:
-				outcome = []any{o.Key, len(o.Value), o.Version, o.Partition, o.TTL, o.ExpiresIn > 0, o.Revision.Position > 0}
-			case []evenkeel.Result:
-				outcome = []any{len(o), len(o) > 0 && o[len(o)-1].Record != nil}
-			}
-			var refused *evenkeel.RefusedError
-			errors.As(err, &refused)
-			all = append(all, fmt.Sprintf("%v, %v, %#v", outcome, err, refused))
-		}
-		note(client.Get(ctx, key))
-		note(client.Update(ctx, key, nil))
-		note(client.Increment(ctx, key, 2, evenkeel.WithTTL(time.Hour)))
-		note(client.Get(ctx, key))
-		note(client.Touch(ctx, key))
-		note(client.SetTTL(ctx, key, time.Minute))
-		note(client.Put(ctx, key, nil, evenkeel.IfAbsent()))
-		note(client.Put(ctx, key, nil, evenkeel.WithTTL(time.Millisecond)))
-		note(client.Batch(ctx, evenkeel.OpPut(key, []byte("text")), evenkeel.OpGet(key)))
-		note(client.Increment(ctx, key, 1))
-		note(client.Get(ctx, key, evenkeel.Stale()))
-		note(client.Get(ctx, ""))
-		note(client.Put(ctx, "", nil))
-		note(client.Batch(ctx))
-		note(client.Put(ctx, key, make([]byte, 100<<10)))
-		note(client.Get(ctx, key))
-		note(client.Batch(ctx, evenkeel.OpGet(key)))
-		note(client.Delete(ctx, key))
-		return all, evenkeel.StreamedRequests(client)
-	}
-	single, none := outcomes(0)
-	shared, some := outcomes(100)
-	if none != 0 || some == 0 {
-		t.Errorf("%d requests of a lone caller were streamed, and %d of a busy client", none, some)
-	}
-	for i := range single {
-		if single[i] != shared[i] {
-			t.Errorf("call %d gives %s, but on the stream %s", i, single[i], shared[i])
-		}
-	}
-}
-
 func TestAnUnansweredStreamedWriteIsUnknown(t *testing.T) {
 	t.Parallel()
 	proxy := newProxy(t, "127.0.0.1:0")

@@ -2,35 +2,25 @@ package evenkeel
 
 // StreamedRequests counts the requests that the client's current streams have taken.
 func StreamedRequests(c *Client) (count uint64) {
-	c.cluster.links.mu.Lock()
-	defer c.cluster.links.mu.Unlock()
-	for l := range c.cluster.links.open {
-		l.shared.mu.Lock()
-		for _, s := range []*requestStream{l.shared.current, l.shared.successor} {
-			if s != nil {
-				count += s.lastTag
-			}
+	for _, w := range c.cluster.lanes.Range {
+		w := w.(*lane)
+		w.mu.Lock()
+		if w.current != nil {
+			count += w.current.lastTag
 		}
-		l.shared.mu.Unlock()
+		w.mu.Unlock()
 	}
 	return count
 }
 
-// AddCallers makes the client's connections act as if they had so many more gets and writes in flight.
-func AddCallers(c *Client, count int32) {
+// OpenWatches counts the watches that are using the client's connections.
+func OpenWatches(c *Client) (count int) {
 	c.cluster.links.mu.Lock()
 	defer c.cluster.links.mu.Unlock()
 	for l := range c.cluster.links.open {
-		l.shared.callers.Add(count)
-	}
-}
-
-// OpenCalls counts the calls and watches that are using the client's connections.
-func OpenCalls(c *Client) (count int) {
-	c.cluster.links.mu.Lock()
-	defer c.cluster.links.mu.Unlock()
-	for l := range c.cluster.links.open {
-		count += l.users
+		if l.purpose == forWatches {
+			count += l.users
+		}
 	}
 	return count
 }

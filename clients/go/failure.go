@@ -17,8 +17,8 @@ type failure struct {
 	message string
 	// sent is false if the request certainly did not leave this process.
 	sent bool
-	// linkWasSilent means that no other call on its connection got a response meanwhile.
-	linkWasSilent bool
+	// isOfLane means that it is no response to the request. The lane then decides whether to leave the gateway.
+	isOfLane bool
 
 	// isAboutTLS means that message is that of tlsProblem.
 	isAboutTLS bool
@@ -70,8 +70,11 @@ func failureOfStreamed(e *v1.WriteError) *failure {
 
 func (f *failure) String() string { return cmp.Or(f.message, f.code.String()) }
 
-func (f *failure) explainTLS(a attempt) {
-	if problem := tlsProblem(f, a.identity.tls != nil); problem != "" {
+func (f *failure) explainTLS(id *identity) {
+	if f.isAboutTLS {
+		return
+	}
+	if problem := tlsProblem(f, id.tls != nil); problem != "" {
 		f.message, f.isAboutTLS = problem, true
 	}
 }

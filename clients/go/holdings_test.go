@@ -28,7 +28,7 @@ func TestReleasesShareOneTimeoutUntilACallSucceeds(t *testing.T) {
 	if !isShortened() {
 		t.Error("the next release does not get one second")
 	}
-	if err := c.retry(t.Context(), new(call), c.gateways, func(attempt) *failure { return nil }); err != nil || c.releaseWaits.Load() != 0 {
+	if err := c.retry(t.Context(), new(call), c.gateways, func(*attempt) *failure { return nil }); err != nil || c.releaseWaits.Load() != 0 {
 		t.Errorf("a success has not restored the timeout: %v", err)
 	}
 }

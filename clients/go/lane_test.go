@@ -5,135 +5,236 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc/codes"
+
 	v1 "evenkeel/v1"
 	v3 "evenkeel/v3"
 )
 
-const streamStart = time.Hour
+// A scene is a lane of three gateways, with a clock that only its ticks advance.
+type scene struct {
+	*lane
+	t   *testing.T
+	now time.Duration
+	// opened has every stream that the lane has begun, and silent those whose gateway it has declared silent.
+	opened, silent []*requestStream
+	onNew          []bool
+}
 
-func openedStream() *requestStream {
-	s := newRequestStream(nil, nil)
-	s.take(streamStart)
-	s.receive(nil)
+func newScene(t *testing.T) *scene {
+	c := &scene{t: t, now: time.Hour}
+	c.lane = &lane{effects: c, gateways: newRing([]string{"a", "b", "c"}), silenceMax: 2 * time.Second, passed: noIndex}
+	return c
+}
+
+// openedScene has an open stream that has served a request.
+func openedScene(t *testing.T) (*scene, *requestStream) {
+	c := newScene(t)
+	c.get(time.Minute, 10)
+	s := c.accept(0)
+	c.expectTags(s, 1)
+	c.answer(s, 1)
+	return c, s
+}
+
+func (c *scene) open(_ *lane, index int32, onNewConnection bool) *requestStream {
+	s := newRequestStream(index, nil, c.now)
+	s.cancel = func() {}
+	c.opened = append(c.opened, s)
+	c.onNew = append(c.onNew, onNewConnection)
 	return s
 }
 
-func addGet(s *requestStream, timeout time.Duration, size int) *streamedRequest {
-	return s.enqueue(attempt{began: streamStart, timeout: timeout, call: &call{size: size}}, new(v1.GetRequest))
+func (c *scene) adopt(*requestStream) {}
+
+func (c *scene) declareSilent(s *requestStream) { c.silent = append(c.silent, s) }
+
+func (c *scene) get(timeout time.Duration, size int) *streamedRequest {
+	r := &streamedRequest{get: new(v1.GetRequest), size: size, began: c.now, deadline: c.now + timeout, done: make(chan struct{}, 1)}
+	c.enqueue(r, c.now)
+	return r
 }
 
-func expectTags(t *testing.T, s *requestStream, want ...uint64) {
-	t.Helper()
-	var tags []uint64
-	for _, request := range s.take(streamStart) {
-		tags = append(tags, request.Tag)
-	}
-	if !slices.Equal(tags, want) {
-		t.Fatalf("a message with the tags %v, want %v", tags, want)
-	}
-}
-
-// passTicks reports whether the last one ends the stream.
-func passTicks(s *requestStream, count int) (ends bool) {
-	for range count {
-		ends = s.tick()
-	}
-	return ends
-}
-
-func TestOnlyTheCheckIsSentUntilItIsAnswered(t *testing.T) {
-	s := newRequestStream(nil, nil)
-	addGet(s, time.Minute, 0)
-	expectTags(t, s, checkTag)
-	if passTicks(s, ticksToOpenMax-1) {
-		t.Fatal("the stream was given up early")
-	}
-	expectTags(t, s)
-	s.receive([]*v3.StreamedResponse{{Tag: checkTag}})
-	expectTags(t, s, 1)
-	if !passTicks(newRequestStream(nil, nil), ticksToOpenMax) {
-		t.Error("a stream may take for ever to open")
+func (c *scene) pass(d time.Duration) {
+	for range d / laneTick {
+		c.now += laneTick
+		c.tick(c.now)
 	}
 }
 
-func TestAMessageTakesWhatIsStillWanted(t *testing.T) {
-	s := openedStream()
-	wanted := addGet(s, 3*time.Second, 0)
-	late := addGet(s, 2*time.Second, 0)
-	abandoned := addGet(s, time.Minute, 0)
-	s.abandon(abandoned.message.Tag)
-	for range 10 {
-		addGet(s, time.Minute, streamedBytesMax)
+// accept answers the check of the stream with this number.
+func (c *scene) accept(number int) *requestStream {
+	c.t.Helper()
+	s := c.opened[number]
+	c.expectTags(s, checkTag)
+	c.answer(s, checkTag)
+	return s
+}
+
+func (c *scene) answer(s *requestStream, tags ...uint64) {
+	message := new(v3.StreamedResponses)
+	for _, tag := range tags {
+		message.Responses = append(message.Responses, &v3.StreamedResponse{Tag: tag})
 	}
-	var counts []int
-	for range 3 {
-		counts = append(counts, len(s.take(streamStart+time.Second)))
+	c.received(s, message, c.now)
+}
+
+func (c *scene) expectTags(s *requestStream, want ...uint64) {
+	c.t.Helper()
+	var got []uint64
+	for _, request := range c.take(s, c.now) {
+		got = append(got, request.Tag)
 	}
-	if !slices.Equal(counts, []int{9, 2, 0}) || late.sent || abandoned.sent {
-		t.Errorf("messages of %v requests; sent the late one: %t, the abandoned one: %t", counts, late.sent, abandoned.sent)
-	}
-	if wanted.message.TimeoutMs != 1800 {
-		t.Errorf("a timeout of %d ms with 2 s left", wanted.message.TimeoutMs)
+	if !slices.Equal(got, want) {
+		c.t.Fatalf("the next message has the tags %v, want %v", got, want)
 	}
 }
 
-func TestAWithdrawalPrecedesLaterRequests(t *testing.T) {
-	s := openedStream()
-	addGet(s, time.Minute, 0)
-	expectTags(t, s, 1)
-	addGet(s, time.Minute, 0)
-	s.abandon(1)
-	expectTags(t, s, 1, 2)
+func (c *scene) expectOpened(indexes ...int32) {
+	c.t.Helper()
+	var got []int32
+	for _, s := range c.opened {
+		got = append(got, s.index)
+	}
+	if !slices.Equal(got, indexes) {
+		c.t.Fatalf("streams have begun at %v, want %v", got, indexes)
+	}
 }
 
-func TestASlowRequestCostsNoStreamWhileLaterOnesHaveResults(t *testing.T) {
-	s := openedStream()
-	addGet(s, time.Minute, 0)
-	expectTags(t, s, 1)
-	passTicks(s, ticksBeforeRetired-1)
-	s.endSilence()
-	if passTicks(s, 3*ticksBeforeRetired); s.isSilent {
-		t.Error("a request that waits for a leader has cost the stream")
+func TestARequestIsSentOnceWhileItsStreamShowsProgress(t *testing.T) {
+	c, s := openedScene(t)
+	c.get(time.Minute, 10)
+	c.expectTags(s, 2)
+	for range 50 {
+		c.pass(100 * time.Millisecond)
+		c.answer(s)
+		c.expectTags(s)
+	}
+	c.expectOpened(0)
+}
+
+func TestASilentStreamKeepsItsRequestsUntilAnotherHasOpened(t *testing.T) {
+	c, s := openedScene(t)
+	sent := c.get(time.Minute, 10)
+	c.expectTags(s, 2)
+	c.pass(silenceMin)
+	unsent := c.get(time.Minute, 10)
+	c.expectTags(s)
+	c.pass(2 * time.Second)
+	c.expectOpened(0, 1, 2, 0)
+	if sent.wasLost || !slices.Equal(c.onNew, []bool{false, true, true, true}) {
+		t.Fatalf("lost: %v; on new connections: %v", sent.wasLost, c.onNew)
+	}
+
+	next := c.accept(2)
+	c.expectTags(next, 1)
+	c.answer(next, 1)
+	c.pass(overtakenMax)
+	c.expectTags(next, 2)
+	if !sent.wasLost || sent.stream != next || unsent.wasLost || c.gateways.preferred.Load() != 2 || c.silent[0] != s {
+		t.Errorf("%+v and %+v, with the gateway %d", sent, unsent, c.gateways.preferred.Load())
+	}
+}
+
+func TestNothingIsSentAgainIfBothStreamsRespondAfterAStall(t *testing.T) {
+	c, s := openedScene(t)
+	r := c.get(time.Minute, 10)
+	c.expectTags(s, 2)
+	c.pass(4 * time.Second)
+	next := c.accept(1)
+	c.pass(overtakenMax - laneTick)
+	c.answer(s, 2)
+	c.pass(time.Second)
+	c.expectTags(next)
+	if r.response == nil || r.wasLost || !slices.Equal(c.streams, []*requestStream{next}) {
+		t.Errorf("%+v, with %d streams", r, len(c.streams))
 	}
 }
 
 func TestImpatientCallersDoNotHideSilence(t *testing.T) {
-	s := openedStream()
-	for tag := uint64(1); tag <= ticksBeforeRetired; tag++ {
-		addGet(s, time.Minute, 0)
-		s.take(streamStart)
-		s.tick()
-		s.abandon(tag)
-		if s.receive([]*v3.StreamedResponse{{Tag: tag}}) {
-			t.Fatal("the response to a withdrawal counts as a result")
-		}
+	c, s := openedScene(t)
+	for range silenceMin / laneTick {
+		r := c.get(time.Minute, 10)
+		c.take(s, c.now)
+		c.pass(laneTick)
+		c.abandon(r, c.now)
 	}
-	if !s.isSilent {
-		t.Error("the silence of a stream whose callers have left goes unnoticed")
+	c.expectOpened(0, 1)
+}
+
+func TestAWithdrawalPrecedesLaterRequests(t *testing.T) {
+	c, s := openedScene(t)
+	sent := c.get(time.Minute, 10)
+	c.expectTags(s, 2)
+	unsent := c.get(time.Minute, 10)
+	c.get(time.Minute, 10)
+	c.abandon(sent, c.now)
+	c.abandon(unsent, c.now)
+	c.expectTags(s, 2, 3)
+	if len(s.waiting) != 1 || c.queue.requests.Len() != 0 || c.queue.bytes != 0 {
+		t.Errorf("%d wait, and %d bytes are queued", len(s.waiting), c.queue.bytes)
 	}
 }
 
-func TestOnlyAnErrorThatAsksForARetryIsNoResult(t *testing.T) {
-	for retryAfter, want := range map[*uint32]bool{nil: true, new(uint32): false} {
-		s := openedStream()
-		addGet(s, time.Minute, 0)
-		expectTags(t, s, 1)
-		failure := &v3.StreamedResponse_Error{Error: &v1.WriteError{RetryAfterMs: retryAfter}}
-		if got := s.receive([]*v3.StreamedResponse{{Tag: 1, Result: failure}}); got != want {
-			t.Errorf("%v is a result: %t", failure, got)
-		}
+func TestABacklogWaitsForTheWindowAndSkipsWhatIsTooLate(t *testing.T) {
+	c, s := openedScene(t)
+	c.received(s, &v3.StreamedResponses{Window: 2}, c.now)
+	var all []*streamedRequest
+	for _, timeout := range []time.Duration{60, 60, 1, 60, 1} {
+		all = append(all, c.get(timeout*time.Second, 10))
+	}
+	c.expectTags(s, 2, 3)
+	c.expectTags(s)
+	c.now += 600 * time.Millisecond
+	c.received(s, &v3.StreamedResponses{Window: 2, Responses: []*v3.StreamedResponse{{Tag: 2}, {Tag: 3}}}, c.now)
+	c.expectTags(s, 4, 5)
+	// The last one is as late as the third, but keeps no other waiting.
+	if c.whyUnanswered(all[2]).sent || !c.whyUnanswered(all[3]).sent || !c.whyUnanswered(all[4]).sent {
+		t.Errorf("%+v", all[2:])
 	}
 }
 
-func TestASilentStreamKeepsItsRequests(t *testing.T) {
-	s := openedStream()
-	r := addGet(s, time.Minute, 0)
-	expectTags(t, s, 1)
-	if passTicks(s, 10*idleTicksMax) || !s.isSilent {
-		t.Fatalf("silent: %t, closed: %t", s.isSilent, s.isClosed)
+func TestAQueueOutlastsStreamsThatFailAndKeepsItsOrder(t *testing.T) {
+	c, s := openedScene(t)
+	first, second := c.get(time.Minute, 10), c.get(time.Minute, 10)
+	c.expectTags(s, 2, 3)
+	third := c.get(time.Minute, 10)
+	for number := range 4 {
+		c.ended(c.opened[number], &failure{code: codes.Unavailable}, c.now)
 	}
-	s.receive([]*v3.StreamedResponse{{Tag: 1}})
-	if len(r.done) != 1 || !passTicks(s, idleTicksMax) {
-		t.Errorf("%d responses, closed: %t", len(r.done), s.isClosed)
+	c.expectOpened(0, 1, 2, 0)
+	c.pass(backoff(laneFailuresMax) * 3)
+	next := c.accept(4)
+	c.expectTags(next, 1, 2, 3)
+	if first.tag != 1 || second.tag != 2 || third.tag != 3 || third.wasLost {
+		t.Errorf("%+v, %+v, %+v", first, second, third)
+	}
+}
+
+func TestAStreamThatWasUsedGetsASuccessorAndOneThatWasNotIsClosed(t *testing.T) {
+	c, s := openedScene(t)
+	c.now = s.replaceAt
+	c.get(time.Minute, 10)
+	c.expectOpened(0, 0)
+	c.expectTags(s, 2)
+	c.accept(1)
+	c.answer(s, 2)
+	c.pass(2*reviewIntervalMin + laneTick)
+	c.expectOpened(0, 0)
+	if c.tick(c.now) {
+		t.Errorf("%d streams are left", len(c.streams))
+	}
+}
+
+func TestTheStreamChecksTheGatewayForSingleCalls(t *testing.T) {
+	c, s := openedScene(t)
+	c.singles = 1
+	c.pass(checkAfter)
+	c.expectTags(s, checkTag)
+	c.pass(silenceMin)
+	c.accept(1)
+	c.pass(overtakenMax)
+	if !slices.Equal(c.silent, []*requestStream{s}) {
+		t.Errorf("%d gateways are silent", len(c.silent))
 	}
 }

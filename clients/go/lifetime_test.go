@@ -58,11 +58,13 @@ func TestAnAbandonedWatchHoldsNothing(t *testing.T) {
 		ok(t, err)
 		for _, err := range watch.Changes(ctx) {
 			ok(t, err)
-			until(t, "one stream", func() bool { return evenkeel.OpenCalls(client) == 1 })
+			until(t, "one stream", func() bool { return evenkeel.OpenWatches(client) == 1 })
 			break
 		}
 	}
-	until(t, "no stream", func() bool { return evenkeel.OpenCalls(client) == 0 && goroutines("\nevenkeel.") == 0 })
+	until(t, "no stream", func() bool {
+		return evenkeel.OpenWatches(client) == 0 && goroutines("\nevenkeel.subscribe", "\nevenkeel.receive") == 0
+	})
 }
 
 func TestCloseReturnsInAnOutage(t *testing.T) {

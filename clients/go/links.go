@@ -18,8 +18,6 @@ import (
 
 const (
 	responseBytesMax = 64 << 20
-	// A silent connection is replaced once it is this old.
-	linkAgeMin = 5 * time.Second
 	// A connection that is silent for this long is closed, even if no other one works.
 	deadAfter = time.Minute
 )
@@ -32,6 +30,7 @@ const (
 	forWatches
 	// Only a busy client renews on a connection of its own.
 	forRenewals
+	forLargeWrites
 )
 
 // A route names one of the connections to a gateway.
@@ -43,17 +42,19 @@ type route struct {
 // A link is a connection to one gateway. It reconnects by itself when it breaks.
 type link struct {
 	route
-	conn   *grpc.ClientConn
-	tls    *tls.Config
-	opened time.Time
+	conn *grpc.ClientConn
+	tls  *tls.Config
+	// keepsAddresses means that it would go on trying the addresses that its name had, for 30 s.
+	keepsAddresses bool
 	// responses shows whether the gateway is silent, or only one call is slow.
 	responses atomic.Uint64
-	liveness  liveness
-	shared    sharedStream
-	// isIsolated is the result of the last check of a search. Calls may then time out although the connection works.
-	isSearching, isIsolated atomic.Bool
-	// users is guarded by links.mu.
-	users int
+	// silent ends when a stream has found the gateway silent.
+	silent        context.Context
+	declareSilent context.CancelFunc
+	isSearching   atomic.Bool
+	// The rest is guarded by links.mu.
+	users          int
+	awaitsAdoption bool
 }
 
 // links keeps one current link for each route. A link that was replaced stays open until its last call ends.
@@ -77,41 +78,58 @@ func (ls *links) acquire(r route, config *tls.Config) (*link, error) {
 		if err != nil {
 			return nil, err
 		}
-		l = ls.install(r, config, conn)
+		l = ls.add(r, config, conn, false)
+		ls.install(l)
 	}
 	l.users++
 	return l, nil
 }
 
-// retire stops using a silent link, and reports whether it has. After an outage TCP may wait long before it sends again,
-// and the name or the load balancer may lead elsewhere by now.
-func (ls *links) retire(l *link) bool {
+// acquireNew returns a new link that must be released. Nothing else uses it unless it is adopted.
+func (ls *links) acquireNew(r route, config *tls.Config) (*link, error) {
 	ls.mu.Lock()
 	defer ls.mu.Unlock()
-	isDue := !l.isIsolated.Load() && ls.current[l.route] == l && time.Since(l.opened) >= linkAgeMin
-	if isDue {
-		delete(ls.current, l.route)
+	if ls.open == nil {
+		return nil, ErrClosed
 	}
-	return isDue
+	conn, err := dial(r.address, config, true)
+	if err != nil {
+		return nil, err
+	}
+	l := ls.add(r, config, conn, true)
+	l.users++
+	l.awaitsAdoption = true
+	return l, nil
 }
 
-// forget gives a route's later calls a new connection.
-func (ls *links) forget(r route) {
+// adopt gives a route's later calls a link from acquireNew, which the caller still holds. It ignores any other.
+func (ls *links) adopt(l *link) {
 	ls.mu.Lock()
 	defer ls.mu.Unlock()
-	old := ls.current[r]
-	delete(ls.current, r)
-	ls.closeIfUnused(old)
+	if l.awaitsAdoption {
+		l.awaitsAdoption = false
+		ls.install(l)
+	}
 }
 
-// restore undoes retire, unless the successor has been replaced. The caller has acquired both links.
-func (ls *links) restore(old, successor *link) bool {
+// forget gives later calls a new connection in place of this one.
+func (ls *links) forget(l *link) {
 	ls.mu.Lock()
 	defer ls.mu.Unlock()
-	if ls.current[old.route] == successor {
-		ls.current[old.route] = old
+	ls.uninstall(l)
+}
+
+// declareSilent ends the single calls that wait on a link, and replaces it. The other connections to its address
+// probably lead to the same machine, and would take long to find that out.
+func (ls *links) declareSilent(l *link) {
+	ls.mu.Lock()
+	defer ls.mu.Unlock()
+	for _, l := range []*link{l, ls.current[route{l.address, forWatches}], ls.current[route{l.address, forRenewals}]} {
+		if l != nil {
+			l.declareSilent()
+			ls.uninstall(l)
+		}
 	}
-	return ls.current[old.route] == old
 }
 
 func (ls *links) release(l *link) {
@@ -136,17 +154,28 @@ func (ls *links) replace(r route, expected *link, config *tls.Config, conn *grpc
 	if ls.open == nil || expected != nil && ls.current[r] != expected {
 		go conn.Close()
 	} else {
-		ls.install(r, config, conn)
+		ls.install(ls.add(r, config, conn, true))
 	}
 }
 
-func (ls *links) install(r route, config *tls.Config, conn *grpc.ClientConn) *link {
-	old := ls.current[r]
-	l := &link{conn: conn, route: r, tls: config, opened: time.Now()}
-	ls.current[r] = l
+func (ls *links) add(r route, config *tls.Config, conn *grpc.ClientConn, keepsAddresses bool) *link {
+	l := &link{conn: conn, route: r, tls: config, keepsAddresses: keepsAddresses}
+	l.silent, l.declareSilent = context.WithCancel(context.Background())
 	ls.open[l] = struct{}{}
-	ls.closeIfUnused(old)
 	return l
+}
+
+func (ls *links) install(l *link) {
+	old := ls.current[l.route]
+	ls.current[l.route] = l
+	ls.closeIfUnused(old)
+}
+
+func (ls *links) uninstall(l *link) {
+	if ls.current[l.route] == l {
+		delete(ls.current, l.route)
+		ls.closeIfUnused(l)
+	}
 }
 
 func (ls *links) closeIfUnused(l *link) {

@@ -101,7 +101,7 @@ func (c *cluster) callAPI(ctx context.Context, path string, body []byte, respons
 	if body != nil {
 		method, call.doubt = http.MethodPost, new(doubt)
 	}
-	return c.retry(ctx, call, c.apis, func(a attempt) *failure {
+	return c.retry(ctx, call, c.apis, func(a *attempt) *failure {
 		ctx, cancel := context.WithTimeout(ctx, a.timeout)
 		defer cancel()
 		defer context.AfterFunc(c.ctx, cancel)()

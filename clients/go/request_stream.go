@@ -1,191 +1,243 @@
 package evenkeel
 
 import (
+	"container/list"
 	"context"
+	"maps"
+	"slices"
 	"time"
-
-	"google.golang.org/protobuf/proto"
 
 	v1 "evenkeel/v1"
 	v3 "evenkeel/v3"
 )
 
 const (
-	// A message takes no further request once it has this size.
-	messageBytesMax = 512 << 10
+	// A message takes no further request once it has this size. What is left in the queue is certainly unsent.
+	messageBytesMax = 64 << 10
 	// About what a request's tag, timeout and framing add to a message.
 	envelopeBytes = 16
 	// No request has this tag, so an empty request with it withdraws nothing.
 	checkTag = 0
-	// A full stream would leave a request without a timeout unread.
+	// The timeout of an empty request.
 	emptyTimeoutMs = 1000
-
-	// A stream counts time in ticks, so a stall of this process does not pass for silence of the gateway.
-	streamTick         = 50 * time.Millisecond
-	ticksBeforeRetired = 10
-	ticksToOpenMax     = 20
-	idleTicksMax       = 20
+	// The window of a gateway that names none.
+	windowDefault = 2048
+	// In a backlog, a request is sent only if it has this long left, plus three times what the last one took.
+	timeLeftMin = 250 * time.Millisecond
 )
 
-// A requestStream is the state of one call of Requests.Stream. Its methods do no I/O and read no clock.
+// A requestStream is the state of one call of Requests.Stream. Its methods do no I/O and read no clock. Its times are
+// uptimes, and its lane's mutex guards it.
 type requestStream struct {
+	// index is that of its gateway among the client's.
+	index    int32
+	link     *link
 	identity *identity
 	cancel   context.CancelFunc
 	wake     chan struct{}
-	// began is an uptime.
-	began time.Duration
 
-	// The remaining fields are guarded by sharedStream.mu.
-
-	// isOpen means that it has had a response, so requests and responses both get through.
+	// isOpen means that it has had a message, so requests and responses both get through.
 	isOpen bool
-	// isSilent means that it takes no new requests. It still finishes those that it has.
-	isSilent  bool
-	isClosed  bool
-	hadResult bool
-	// replaceAt is an uptime, and is set once it is open.
+	// home is where the lane belonged when it opened.
+	home      int32
 	replaceAt time.Duration
-	// waiting has the requests whose callers still wait, by tag. Those above takenTag are the queue of the sender, so a
-	// request that is abandoned there leaves nothing behind.
-	waiting           map[uint64]*streamedRequest
-	takenTag, lastTag uint64
+	wasUsed   bool
+
+	// waiting has the requests that were sent and whose callers still wait, by tag.
+	waiting map[uint64]*streamedRequest
+	lastTag uint64
 	// empties has the tags of the empty requests that the next message begins with.
 	empties []uint64
-	// owesResult means that a request has been sent since the last result. A stream that is not open owes any response.
-	owesResult  bool
-	silentTicks int
-	idleTicks   int
+	window  int
+	// latency is how long the last request took.
+	latency time.Duration
+
+	// askedAt is when it first sent something since its last message, or 0.
+	askedAt time.Duration
+	// wasIdle means that no request was waiting at askedAt, so the next message shows the round trip.
+	wasIdle bool
+	// silence is for how long it has owed a message. It grows by ticks, so a stall of this process does not count.
+	silence time.Duration
+	// overtakenAt is its silence when another stream had a message although this one was silent, or 0.
+	overtakenAt time.Duration
 }
 
+// A streamedRequest is one attempt of a get or a write. It is in its lane's queue, or waits on one stream.
 type streamedRequest struct {
-	message           v3.StreamedRequest
-	size              int
-	tooLate, deadline time.Duration
-	// sent is guarded by sharedStream.mu.
-	sent bool
-	// done receives nil if the stream has ended.
-	done chan *v3.StreamedResponse
+	get             *v1.GetRequest
+	write           *v3.WriteRequest
+	size            int
+	began, deadline time.Duration
+	// done receives a value once response or failure is set.
+	done chan struct{}
+
+	// The lane's mutex guards the rest.
+
+	queued *list.Element
+	stream *requestStream
+	tag    uint64
+	sentAt time.Duration
+	// wasLost means that it was sent on a stream that has ended without its response.
+	wasLost  bool
+	response *v3.StreamedResponse
+	failure  *failure
 }
 
-func newRequestStream(id *identity, cancel context.CancelFunc) *requestStream {
+func (r *streamedRequest) isStale() bool {
+	return r.get.GetConsistency() == v1.Consistency_CONSISTENCY_STALE
+}
+
+// isTooLate reports whether it would probably time out with an unknown outcome, and delay others that need not.
+func (r *streamedRequest) isTooLate(now, latency time.Duration) bool {
+	return r.deadline-now < min((r.deadline-r.began)/2, timeLeftMin+3*latency)
+}
+
+// A requestQueue has the requests that no stream has, oldest first.
+type requestQueue struct {
+	requests list.List
+	bytes    int
+}
+
+func (q *requestQueue) push(r *streamedRequest) {
+	r.queued = q.requests.PushBack(r)
+	q.bytes += r.size
+}
+
+func (q *requestQueue) remove(r *streamedRequest) {
+	if r.queued != nil {
+		q.requests.Remove(r.queued)
+		q.bytes -= r.size
+		r.queued = nil
+	}
+}
+
+// takeBack puts the requests of a stream that has ended before all others, in the order in which they were sent.
+func (q *requestQueue) takeBack(s *requestStream) {
+	for _, tag := range slices.Backward(slices.Sorted(maps.Keys(s.waiting))) {
+		r := s.waiting[tag]
+		r.stream = nil
+		r.wasLost = true
+		r.queued = q.requests.PushFront(r)
+		q.bytes += r.size
+	}
+	clear(s.waiting)
+}
+
+// fail ends the attempts of the requests for which concerns is true.
+func (q *requestQueue) fail(f *failure, concerns func(*streamedRequest) bool) {
+	for e := q.requests.Front(); e != nil; {
+		r := e.Value.(*streamedRequest)
+		e = e.Next()
+		if concerns(r) {
+			q.remove(r)
+			r.failure = f
+			r.done <- struct{}{}
+		}
+	}
+}
+
+func newRequestStream(index int32, id *identity, now time.Duration) *requestStream {
 	return &requestStream{
-		identity:   id,
-		cancel:     cancel,
-		wake:       make(chan struct{}, 1),
-		waiting:    map[uint64]*streamedRequest{},
-		empties:    []uint64{checkTag},
-		owesResult: true,
+		index:    index,
+		identity: id,
+		wake:     make(chan struct{}, 1),
+		waiting:  map[uint64]*streamedRequest{},
+		empties:  []uint64{checkTag},
+		askedAt:  now,
+		wasIdle:  true,
 	}
 }
 
-func (s *requestStream) enqueue(a attempt, request proto.Message) *streamedRequest {
-	r := &streamedRequest{
-		size: a.call.size + envelopeBytes,
-		// If it were sent later, it would probably time out with an unknown outcome.
-		tooLate:  a.began + a.timeout/2,
-		deadline: a.began + a.timeout,
-		done:     make(chan *v3.StreamedResponse, 1),
-	}
-	switch request := request.(type) {
-	case *v1.GetRequest:
-		r.message.Get = request
-	case *v3.WriteRequest:
-		r.message.Operations = request.Operations
-		r.message.RequestId = request.RequestId
-		// A string that is not UTF-8 would end the stream. The only one is the fence's pool, which New and Join have checked.
-		r.message.Fence = request.Fence
-	}
-	s.lastTag++
-	r.message.Tag = s.lastTag
-	s.waiting[s.lastTag] = r
-	s.idleTicks = 0
-	return r
+// owes reports whether a gateway that lives would send a message soon.
+func (s *requestStream) owes() bool { return s.askedAt != 0 || len(s.waiting) > 0 }
+
+// ask sends an empty request, which withdraws the one that has its tag.
+func (s *requestStream) ask(tag uint64, now time.Duration) {
+	s.noteAsked(now)
+	s.empties = append(s.empties, tag)
+	notify(s.wake)
 }
 
-// abandon forgets a request, and withdraws it if the gateway still has it.
-func (s *requestStream) abandon(tag uint64) {
-	if r := s.remove(tag); r != nil && r.sent {
-		s.empties = append(s.empties, tag)
+func (s *requestStream) noteAsked(now time.Duration) {
+	if s.askedAt == 0 {
+		s.wasIdle = !s.owes()
+		s.askedAt = now
 	}
 }
 
-func (s *requestStream) remove(tag uint64) *streamedRequest {
-	r := s.waiting[tag]
-	delete(s.waiting, tag)
-	return r
-}
-
-func (s *requestStream) hasUnsent() bool {
-	return len(s.empties) > 0 || s.isOpen && s.takenTag < s.lastTag
-}
-
-// take returns the requests of the next message, which count as sent from now on. Withdrawals come first, so that none
-// is overtaken by its caller's next write.
-func (s *requestStream) take(now time.Duration) (requests []*v3.StreamedRequest) {
+// take returns the requests of the next message, which count as sent from now on. The queue is nil for a stream that
+// takes no new requests. Withdrawals come first, so that none is overtaken by its caller's next write.
+func (s *requestStream) take(q *requestQueue, now time.Duration) (requests []*v3.StreamedRequest) {
 	size := 0
 	for ; len(s.empties) > 0 && size < messageBytesMax; size += envelopeBytes {
 		requests = append(requests, &v3.StreamedRequest{Tag: s.empties[0], TimeoutMs: emptyTimeoutMs})
 		s.empties = s.empties[1:]
 	}
-	for s.hasUnsent() && size < messageBytesMax {
-		s.takenTag++
-		r := s.waiting[s.takenTag]
-		if r == nil || now >= r.tooLate {
+	for q != nil && q.requests.Len() > 0 && len(s.waiting) < s.window && size < messageBytesMax {
+		r := q.requests.Front().Value.(*streamedRequest)
+		isBacklog := q.requests.Len() > s.window-len(s.waiting) || q.bytes-r.size > messageBytesMax
+		q.remove(r)
+		if now >= r.deadline || isBacklog && r.isTooLate(now, s.latency) {
+			// Its caller waits for its deadline.
 			continue
 		}
-		// The gateway should give up first, since only it can tell that nothing was written.
-		timeout := (r.deadline - now) / 10 * 9
-		r.message.TimeoutMs = uint32(min(max(timeout, time.Millisecond), time.Hour).Milliseconds())
-		r.sent = true
-		s.owesResult = true
+		requests = append(requests, s.send(r, q.requests.Len() == 0 && len(s.waiting) == 0, now))
 		size += r.size
-		requests = append(requests, &r.message)
 	}
 	return requests
 }
 
-// receive hands a message's responses to their callers. It reports whether one was a result, which is any but an error
-// that asks for a retry. A gateway that is cut off from the cluster still sends those.
-func (s *requestStream) receive(responses []*v3.StreamedResponse) (hasResult bool) {
-	if !s.isOpen {
-		s.isOpen = true
-		s.endSilence()
-	}
-	for _, response := range responses {
-		r := s.remove(response.Tag)
-		if r == nil {
-			continue
-		}
-		if failure := response.GetError(); failure == nil || failure.RetryAfterMs == nil {
-			hasResult = true
-		}
-		r.done <- response
-	}
-	return hasResult
-}
-
-// endSilence is called when any stream of its connection has had a result. The receiver may be nil.
-func (s *requestStream) endSilence() {
-	if s != nil && s.isOpen {
-		s.owesResult = false
-		s.silentTicks = 0
+func (s *requestStream) send(r *streamedRequest, isAlone bool, now time.Duration) *v3.StreamedRequest {
+	s.noteAsked(now)
+	s.wasUsed = true
+	s.lastTag++
+	s.waiting[s.lastTag] = r
+	r.stream = s
+	r.tag = s.lastTag
+	r.sentAt = now
+	// The gateway should give up first, since only it can tell that nothing was written.
+	timeout := (r.deadline - now) / 10 * 9
+	return &v3.StreamedRequest{
+		Tag:        r.tag,
+		TimeoutMs:  uint32(min(max(timeout, time.Millisecond), time.Hour).Milliseconds()),
+		Get:        r.get,
+		Operations: r.write.GetOperations(),
+		RequestId:  r.write.GetRequestId(),
+		// A string that is not UTF-8 would end the stream. The only one is the fence's pool, which New and Join have checked.
+		Fence: r.write.GetFence(),
+		// On a slow link, a large response looks like silence. So it gets one try.
+		AnySize: isAlone && !r.wasLost,
 	}
 }
 
-// tick reports whether the stream is to end, because it is idle or has not opened in time.
-func (s *requestStream) tick() (ends bool) {
-	if s.owesResult {
-		s.silentTicks++
+// receive hands a message's responses to their callers. It returns the round trip if the message shows that, or else 0.
+func (s *requestStream) receive(message *v3.StreamedResponses, now time.Duration) (roundTrip time.Duration) {
+	if s.askedAt != 0 && s.wasIdle {
+		roundTrip = now - s.askedAt
 	}
-	if !s.isOpen {
-		return s.silentTicks >= ticksToOpenMax
+	s.isOpen = true
+	s.askedAt = 0
+	s.silence = 0
+	s.overtakenAt = 0
+	s.window = windowDefault
+	if message.Window > 0 {
+		s.window = int(message.Window)
 	}
-	if s.silentTicks >= ticksBeforeRetired {
-		s.isSilent = true
+	for _, response := range message.Responses {
+		if r := s.waiting[response.Tag]; r != nil {
+			delete(s.waiting, response.Tag)
+			s.latency = now - r.sentAt
+			r.response = response
+			r.done <- struct{}{}
+		}
 	}
-	if len(s.waiting) == 0 {
-		s.idleTicks++
+	return roundTrip
+}
+
+// notify wakes the reader of a channel with room for one, without waiting for it.
+func notify(wake chan<- struct{}) {
+	select {
+	case wake <- struct{}{}:
+	default:
 	}
-	s.isClosed = s.idleTicks >= idleTicksMax
-	return s.isClosed
 }

@@ -56,11 +56,12 @@ func (r *ring) next(index int32) int32 { return (index + 1) % int32(len(r.addres
 func (r *ring) leave(index int32) { r.preferred.CompareAndSwap(index, r.next(index)) }
 
 // failed leaves an address unless other calls succeed there. In that case, the attempt's partition is the likely cause.
-func (r *ring) failed(index int32, began, now time.Duration) {
+func (r *ring) failed(index int32, began, now time.Duration) (leaves bool) {
 	succeededAt := time.Duration(r.succeededAt[index].Load())
-	if succeededAt == 0 || succeededAt < min(began, now-worksFor) {
+	if leaves = succeededAt == 0 || succeededAt < min(began, now-worksFor); leaves {
 		r.leave(index)
 	}
+	return leaves
 }
 
 // succeeded follows a call that began at the address first, and had to go on to another.

@@ -5,9 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/grpc"
-
-	v2 "evenkeel/v2"
+	v3 "evenkeel/v3"
 )
 
 func TestAGatewayIsLeftOnlyIfNothingSucceedsThere(t *testing.T) {
@@ -73,7 +71,7 @@ func TestReturnsThatDoNotLastBecomeRare(t *testing.T) {
 
 func TestTheClientReturnsToItsFirstGateway(t *testing.T) {
 	named := func(name string) handlers {
-		return handlers{v2.Records_Get_FullMethodName: func(s grpc.ServerStream) error { return s.SendMsg(found(name)) }}
+		return handlers{v3.Requests_Stream_FullMethodName: answeringValue(name)}
 	}
 	one, other := fakeGateway(t, named("one")), fakeGateway(t, named("other"))
 	client := fakeClient(t, nil, WithGateways(one, other))

@@ -38,8 +38,7 @@ func (c *cluster) search(l *link) {
 
 // tryAnother opens one new connection if necessary, and reports whether the search must go on.
 func (c *cluster) tryAnother(l *link) bool {
-	l.isIsolated.Store(c.check(c.ctx, l.conn) == health.HealthCheckResponse_NOT_SERVING)
-	if !l.isIsolated.Load() {
+	if c.check(c.ctx, l.conn) != health.HealthCheckResponse_NOT_SERVING {
 		return false
 	}
 	conn := c.dialServing(c.ctx, l.address, l.tls)
@@ -90,27 +89,6 @@ func (c *cluster) dialServing(ctx context.Context, address string, config *tls.C
 		return nil
 	}
 	return conn
-}
-
-// releaseRetired keeps a silent link in reserve until it or a successor responds.
-func (c *cluster) releaseRetired(old *link) {
-	defer c.links.release(old)
-	until := time.Now().Add(deadAfter)
-	for !c.chooseLink(old) && old.responses.Load() > 0 && time.Now().Before(until) {
-		c.sleep(c.ctx, searchInterval)
-	}
-}
-
-// chooseLink goes back to the old link if only that responds. It reports false if neither does.
-func (c *cluster) chooseLink(old *link) bool {
-	successor, err := c.links.acquire(old.route, c.credentials.current().tls)
-	if err != nil {
-		return true
-	}
-	defer c.links.release(successor)
-	const unknown = health.HealthCheckResponse_UNKNOWN
-	return c.check(c.ctx, successor.conn) != unknown || c.ctx.Err() != nil ||
-		c.check(c.ctx, old.conn) != unknown && c.links.restore(old, successor)
 }
 
 // check returns UNKNOWN if the gateway does not respond, or if ctx has ended.

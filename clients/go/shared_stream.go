@@ -1,185 +1,252 @@
 package evenkeel
 
 import (
+	"cmp"
 	"context"
 	"runtime"
-	"sync"
-	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/proto"
 
+	v1 "evenkeel/v1"
 	v3 "evenkeel/v3"
 )
 
 const (
-	// With this many gets and writes in flight, a client opens a stream. Occasional callers keep none open.
-	streamThreshold = 8
-	// With this many, they wait for a stream that is opening. A burst of calls could keep the gateway from getting to it.
-	burstThreshold = 4 * streamThreshold
-	// A larger request is a call of its own, since others on the stream would wait for it.
-	streamedBytesMax = 64 << 10
-	// If a stream fails before it has had a result, the next begins no sooner than this long after it began.
-	// A proxy may not pass streams at all.
-	streamPause = 5 * time.Second
+	// A larger write takes a stream on a connection of its own, since other requests would wait for it.
+	smallBytesMax = 64 << 10
+	// A batch beyond these is a single call. It may exceed the gateway's limits for a message, which would end a stream.
+	streamedBytesMax, streamedOperationsMax = 4 << 20, 100_000
 )
 
-// A sharedStream carries the gets and writes of a link's callers, which costs client and gateway far less than a call
-// for each. A request on it is just one attempt, so whatever happens to the stream, each caller recovers on its own.
-type sharedStream struct {
-	// callers counts the attempts in flight that could use the stream, including those that are single calls.
-	callers atomic.Int32
-
-	mu sync.Mutex
-	// current takes new requests, and successor replaces it once it is open. Both may be nil. A stream that is neither
-	// serves the requests that it has, until it is idle.
-	current, successor *requestStream
-	notBefore          time.Duration
-}
-
-// invokeShared makes a get or a write, with each attempt on the shared stream if it can be. The function result picks
-// the counterpart of the single call's response.
+// invokeShared makes a get or a write, on a shared stream if it can be. That costs client and gateway far less than a
+// call for each. The function result picks the counterpart of the single call's response.
 func invokeShared[M any, P message[M]](ctx context.Context, c *cluster, call *call, request proto.Message, result func(*v3.StreamedResponse) P) (response P, err error) {
 	call.size = proto.Size(request)
-	err = c.retry(ctx, call, c.gateways, func(a attempt) *failure {
-		return c.onLink(a, func(l *link, silent context.Context) *failure {
-			if call.isOrdinary && call.size <= streamedBytesMax {
-				l.shared.callers.Add(1)
-				defer l.shared.callers.Add(-1)
-				streamed, f := l.shared.exchange(ctx, silent, c, l, a, request)
-				if response = result(streamed); response != nil || f != nil {
-					return f
-				}
-				if streamed != nil && !streamed.GetTooLarge() {
-					return failureOfStreamed(streamed.GetError())
-				}
+	get, _ := request.(*v1.GetRequest)
+	write, _ := request.(*v3.WriteRequest)
+	isStreamed := call.isOrdinary && call.size <= streamedBytesMax && len(write.GetOperations()) <= streamedOperationsMax
+	err = c.retry(ctx, call, c.gateways, func(a *attempt) *failure {
+		if isStreamed {
+			r := &streamedRequest{get: get, write: write, size: call.size + envelopeBytes, began: a.began, deadline: a.deadline}
+			streamed, f := c.exchange(ctx, a, r)
+			if response = result(streamed); response != nil || f != nil {
+				return f
 			}
-			response = new(M)
-			return l.invoke(ctx, silent, a, request, response)
-		})
+			if streamed != nil && !streamed.GetTooLarge() {
+				return failureOfStreamed(streamed.GetError())
+			}
+			isStreamed = !streamed.GetTooLarge()
+			a.began = uptime()
+			a.timeout = min(a.timeout, a.deadline-a.began)
+		}
+		response = new(M)
+		return c.invokeOnce(ctx, a, request, response)
 	})
 	return response, err
 }
 
-// exchange makes one attempt on the stream. If both results are nil, nothing was sent, and the attempt needs a call.
-func (w *sharedStream) exchange(ctx, silent context.Context, c *cluster, l *link, a attempt, request proto.Message) (*v3.StreamedResponse, *failure) {
+// lane returns the lane with this key, which it makes if necessary.
+func (c *cluster) lane(key laneKey) *lane {
+	if w, ok := c.lanes.Load(key); ok {
+		return w.(*lane)
+	}
+	w, _ := c.lanes.LoadOrStore(key, &lane{laneKey: key, effects: c, gateways: c.gateways, silenceMax: c.attemptTimeout, passed: noIndex})
+	return w.(*lane)
+}
+
+// exchange makes one attempt on a stream, and notes in a where it went. If both results are nil, it needs a single call.
+func (c *cluster) exchange(ctx context.Context, a *attempt, r *streamedRequest) (*v3.StreamedResponse, *failure) {
+	key := laneKey{offset: a.offset}
+	if a.call.size > smallBytesMax {
+		key.purpose = forLargeWrites
+	}
+	w := c.lane(key)
+	r.done = make(chan struct{}, 1)
+
 	w.mu.Lock()
-	s := w.choose(c, l, a)
-	if s == nil {
+	if c.ctx.Err() != nil {
+		w.mu.Unlock()
+		return nil, &failure{code: codes.Canceled}
+	}
+	if a.identity != w.identity {
+		// The attempt may be the one with the outdated credentials.
+		w.identity = c.credentials.current()
+	}
+	c.startTicks(w)
+	w.enqueue(r, a.began)
+	if w.isIsolated() && r.isStale() {
+		w.abandon(r, a.began)
 		w.mu.Unlock()
 		return nil, nil
 	}
-	r := s.enqueue(a, request)
 	w.mu.Unlock()
-	notify(s.wake)
 
-	timer := time.NewTimer(r.tooLate - a.began)
-	defer timer.Stop()
-	for waits := true; waits; {
-		select {
-		case response := <-r.done:
-			if response == nil && r.sent {
-				return nil, &failure{code: codes.Unavailable, message: "the stream of requests has ended", sent: true}
-			}
-			return response, nil
-		case <-ctx.Done():
-			waits = false
-		case <-silent.Done():
-			waits = false
-		case <-timer.C:
-			left := r.deadline - uptime()
-			w.mu.Lock()
-			waits = r.sent && left > 0
-			w.mu.Unlock()
-			timer.Reset(left)
-		}
+	var timedOut <-chan time.Time
+	if _, ok := ctx.Deadline(); !ok {
+		timer := time.NewTimer(r.deadline - a.began)
+		defer timer.Stop()
+		timedOut = timer.C
+	}
+	isDone := false
+	select {
+	case <-r.done:
+		isDone = true
+	case <-ctx.Done():
+	case <-timedOut:
+	}
+	if !isDone || r.response == nil {
+		w.mu.Lock()
+		defer w.mu.Unlock()
 	}
 
+	a.wasLost = r.wasLost
+	if r.response != nil {
+		a.wentTo(c.gateways, r.stream.index)
+		a.leave = func() { w.replace(r.stream) }
+		return r.response, nil
+	}
+	w.abandon(r, uptime())
+	if r.failure != nil && r.failure.reason == "NO_LEADER" {
+		return nil, nil
+	}
+	if r.stream != nil {
+		a.wentTo(c.gateways, r.stream.index)
+	} else if w.last != nil {
+		a.wentTo(c.gateways, w.lastIndex)
+	}
+	f := w.whyUnanswered(r)
+	if r.failure != nil {
+		f = *r.failure
+	}
+	f.isOfLane = true
+	return nil, &f
+}
+
+// replace opens the successor of a stream at once. Behind a proxy, that may lead to another gateway.
+func (w *lane) replace(s *requestStream) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	s.abandon(r.message.Tag)
-	notify(s.wake)
-	if ctx.Err() == context.Canceled {
-		return nil, &failure{code: codes.Canceled, sent: r.sent}
-	}
-	return nil, &failure{code: codes.DeadlineExceeded, message: errSilent.Error(), sent: r.sent}
+	s.replaceAt = 0
+	w.openIfDue(uptime())
 }
 
-// choose returns the stream for an attempt, or nil. It opens one if that is due. The caller holds w.mu.
-func (w *sharedStream) choose(c *cluster, l *link, a attempt) *requestStream {
-	usable := func(s *requestStream) *requestStream {
-		if s == nil || s.isSilent || s.isClosed {
-			return nil
-		}
-		// The attempt may be the one with the outdated credentials.
-		if s.identity != a.identity && s.identity != c.credentials.current() {
-			return nil
-		}
-		return s
-	}
-	if w.successor != nil && w.successor.isOpen {
-		w.current = w.successor
-		w.successor = nil
-	}
-	w.current = usable(w.current)
-	w.successor = usable(w.successor)
-
-	callers := w.callers.Load()
-	if w.successor == nil && (w.current == nil || a.began >= w.current.replaceAt) {
-		if callers >= streamThreshold && a.began >= w.notBefore {
-			w.successor = w.open(c, l, a.identity)
-		} else {
-			w.current = nil
+// beginSingle lets the first lane watch for silence on behalf of a single call. Its result must be called afterwards.
+func (c *cluster) beginSingle() (end func(took time.Duration, hasSucceeded bool)) {
+	w := c.lane(laneKey{})
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.singles++
+	c.startTicks(w)
+	return func(took time.Duration, hasSucceeded bool) {
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		w.singles--
+		if hasSucceeded {
+			w.unheard = 0
+			// On a slow link, the gateway's messages wait behind the next page for about as long.
+			w.roundTrip = took
 		}
 	}
-	if w.current == nil && callers >= burstThreshold {
-		return w.successor
-	}
-	return w.current
 }
 
-func (w *sharedStream) open(c *cluster, l *link, id *identity) *requestStream {
-	ctx, cancel := context.WithCancel(outgoing(c.ctx, id, "evenkeel-optional-stream", "true"))
-	s := newRequestStream(id, cancel)
-	s.began = uptime()
-	notify(s.wake)
-	c.spawn(func() { w.receive(ctx, c, l, s) })
-	c.spawn(func() { w.supervise(ctx, s) })
+// startTicks gives a lane its ticks for as long as it needs them. The caller holds w.mu.
+func (c *cluster) startTicks(w *lane) {
+	if w.isTicking {
+		return
+	}
+	w.isTicking = true
+	c.spawn(func() {
+		ticker := time.NewTicker(laneTick)
+		defer ticker.Stop()
+		for isTicking := true; isTicking; {
+			select {
+			case <-c.ctx.Done():
+			case <-ticker.C:
+			}
+			w.mu.Lock()
+			if c.ctx.Err() != nil {
+				w.closeAll(func(*requestStream) bool { return true })
+				w.queue.fail(&failure{code: codes.Canceled}, func(*streamedRequest) bool { return true })
+			}
+			isTicking = c.ctx.Err() == nil && w.tick(uptime())
+			w.isTicking = isTicking
+			w.mu.Unlock()
+		}
+	})
+}
+
+func (c *cluster) open(w *lane, index int32, onNewConnection bool) *requestStream {
+	s := newRequestStream(index, c.credentials.current(), uptime())
+	ctx, cancel := context.WithCancel(outgoing(c.ctx, s.identity, "evenkeel-progress", "true"))
+	s.cancel = cancel
+	acquire := c.links.acquire
+	if onNewConnection {
+		acquire = c.links.acquireNew
+	}
+	l, err := acquire(route{c.gateways.addresses[index], w.purpose}, s.identity.tls)
+	s.link = l
+	c.spawn(func() {
+		if err == nil {
+			defer c.links.release(l)
+			err = c.receive(ctx, w, s)
+		}
+		if ctx.Err() != nil {
+			return
+		}
+		f := failureOf(err, false)
+		f.explainTLS(s.identity)
+		if l != nil {
+			c.noteFailure(l, f)
+		}
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		w.ended(s, f, uptime())
+	})
 	return s
 }
 
+func (c *cluster) adopt(s *requestStream) { c.links.adopt(s.link) }
+
+func (c *cluster) declareSilent(s *requestStream) {
+	if s.link != nil {
+		c.links.declareSilent(s.link)
+	}
+}
+
 // receive opens a stream, and hands out its responses until it ends.
-func (w *sharedStream) receive(ctx context.Context, c *cluster, l *link, s *requestStream) {
-	defer w.end(s)
-	stream, err := v3.NewRequestsClient(l.conn).Stream(ctx)
+func (c *cluster) receive(ctx context.Context, w *lane, s *requestStream) error {
+	stream, err := v3.NewRequestsClient(s.link.conn).Stream(ctx)
 	if err != nil {
-		return
+		return err
 	}
 	c.spawn(func() { w.send(ctx, s, stream) })
 	for {
 		message, err := stream.Recv()
 		if err != nil {
-			return
+			return cmp.Or(ctx.Err(), err)
 		}
+		s.link.responses.Add(1)
 		w.mu.Lock()
-		if !s.isOpen {
-			s.replaceAt = uptime() + reviewInterval()
-			notify(s.wake)
-		}
-		// A result of a retired stream counts too. Otherwise no new stream would last where every request is slow.
-		if s.receive(message.Responses) {
-			s.hadResult = true
-			w.current.endSilence()
-			w.successor.endSilence()
-		}
+		w.received(s, message, uptime())
 		w.mu.Unlock()
 	}
 }
 
-// send empties the queue.
-func (w *sharedStream) send(ctx context.Context, s *requestStream, stream v3.Requests_StreamClient) {
+// send passes on what the lane has for a stream, as fast as the stream's flow control allows.
+func (w *lane) send(ctx context.Context, s *requestStream, stream v3.Requests_StreamClient) {
 	for {
+		w.mu.Lock()
+		requests := w.take(s, uptime())
+		w.mu.Unlock()
+		if len(requests) > 0 {
+			// After an error, receive still gets the responses that have arrived, and then the end of the stream.
+			if stream.Send(&v3.StreamedRequests{Requests: requests}) != nil {
+				return
+			}
+			continue
+		}
 		select {
 		case <-ctx.Done():
 			return
@@ -187,56 +254,5 @@ func (w *sharedStream) send(ctx context.Context, s *requestStream, stream v3.Req
 		}
 		// Callers that got their responses together can then share a message.
 		runtime.Gosched()
-		w.mu.Lock()
-		requests := s.take(uptime())
-		if s.hasUnsent() {
-			notify(s.wake)
-		}
-		w.mu.Unlock()
-		// After an error, receive still gets the responses that have arrived, and then the end of the stream.
-		if len(requests) > 0 && stream.Send(&v3.StreamedRequests{Requests: requests}) != nil {
-			return
-		}
-	}
-}
-
-// supervise gives a stream its ticks. The sender cannot, because flow control may block it.
-func (w *sharedStream) supervise(ctx context.Context, s *requestStream) {
-	ticker := time.NewTicker(streamTick)
-	defer ticker.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-ticker.C:
-		}
-		w.mu.Lock()
-		if s.tick() {
-			s.cancel()
-		}
-		w.mu.Unlock()
-	}
-}
-
-// end leaves each request that was sent in doubt, whatever has ended the stream.
-func (w *sharedStream) end(s *requestStream) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	s.cancel()
-	if hasFailed := !s.isClosed; hasFailed && !s.hadResult {
-		w.notBefore = max(w.notBefore, s.began+streamPause)
-	}
-	s.isClosed = true
-	for _, r := range s.waiting {
-		r.done <- nil
-	}
-	clear(s.waiting)
-}
-
-// notify wakes the reader of a channel with room for one, without waiting for it.
-func notify(wake chan<- struct{}) {
-	select {
-	case wake <- struct{}{}:
-	default:
 	}
 }

@@ -54,12 +54,12 @@ func subscribe[M any, P message[M]](ctx context.Context, c *cluster, s subscript
 			// limit is the last refusal at a limit since the last response, and limitedAt the time of the very first.
 			limit, last *failure
 			limitedAt   time.Time
-			a           attempt
+			a           *attempt
 		)
 		err := c.ended(ctx)
 		for err == nil {
 			index := c.gateways.preferred.Load()
-			a = attempt{
+			a = &attempt{
 				route:    route{c.gateways.addresses[index], forWatches},
 				identity: c.credentials.current(),
 				began:    uptime(),
@@ -90,7 +90,7 @@ func subscribe[M any, P message[M]](ctx context.Context, c *cluster, s subscript
 				yield(nil, f.refusal())
 				return
 			}
-			f.explainTLS(a)
+			f.explainTLS(a.identity)
 			if (f.isAboutTLS || f.mayLackStream) && !hasWarned || f.isOverload() && limit == nil {
 				hasWarned = true
 				c.warnOfStream(a, f)
@@ -126,14 +126,14 @@ func subscribe[M any, P message[M]](ctx context.Context, c *cluster, s subscript
 	}
 }
 
-func (c *cluster) warnOfStream(a attempt, f *failure) {
+func (c *cluster) warnOfStream(a *attempt, f *failure) {
 	c.log.Warn("evenkeel: a stream cannot connect, and keeps trying", "gateway", a.address, "error", f.message)
 }
 
 var errSilent = errors.New("the gateway is silent")
 
 // receive makes one attempt. It returns nil if handle has returned false.
-func receive[M any, P message[M]](ctx, silent context.Context, c *cluster, l *link, a attempt, s *subscription, handle func(P) bool) *failure {
+func receive[M any, P message[M]](ctx, silent context.Context, c *cluster, l *link, a *attempt, s *subscription, handle func(P) bool) *failure {
 	ctx, cancel := context.WithCancelCause(outgoing(ctx, a.identity, "evenkeel-progress", "true"))
 	defer cancel(nil)
 	watchdog := time.AfterFunc(a.timeout, func() { cancel(errSilent) })
@@ -153,7 +153,7 @@ func receive[M any, P message[M]](ctx, silent context.Context, c *cluster, l *li
 		}
 		watchdog.Stop()
 		hasResponded = true
-		l.responded(uptime())
+		l.responses.Add(1)
 		// Not sooner: small messages of other partitions may precede the one that was too slow.
 		if time.Since(began) >= silenceMax {
 			s.silences = 0
@@ -183,7 +183,7 @@ func receive[M any, P message[M]](ctx, silent context.Context, c *cluster, l *li
 // first returns a subscription's first response, as a call would.
 func first[M any, P message[M]](ctx context.Context, c *cluster, s subscription) (response P, err error) {
 	var limit *failure
-	err = c.retry(ctx, &call{method: s.method, purpose: forWatches}, c.gateways, func(a attempt) *failure {
+	err = c.retry(ctx, &call{method: s.method, purpose: forWatches}, c.gateways, func(a *attempt) *failure {
 		f := c.onLink(a, func(l *link, silent context.Context) *failure {
 			return receive(ctx, silent, c, l, a, &s, func(r P) bool { response = r; return false })
 		})

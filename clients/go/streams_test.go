@@ -135,7 +135,7 @@ func TestAnOlderGatewayIsNamedWithTheRemedy(t *testing.T) {
 	for _, refusal := range []*status.Status{bare, detailed} {
 		refuse := func(grpc.ServerStream) error { return refusal.Err() }
 		methods := allStreams(refuse)
-		methods[v3.Records_Write_FullMethodName] = refuse
+		methods[v3.Requests_Stream_FullMethodName] = refuse
 		client := fakeClient(t, methods)
 		_, ofCall := client.Put(t.Context(), "key", nil)
 		for _, err := range []error{ofCall, lastError(client.Observe(t.Context(), "key"))} {

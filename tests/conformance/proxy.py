@@ -1,7 +1,8 @@
 """An HTTP/2 proxy in front of a gateway, which injects faults into connections and into single calls.
 
 It passes frames on as they are, so a client sees the gateway's own settings, pings and flow control. Only headers are
-encoded again, without compression. Streams then share no state, and one can be held back or replaced.
+encoded again, without compression. Streams then share no state, and one can be held back or replaced. The
+responses on a shared stream are also encoded again, so that a fault can befall one of them.
 """
 
 import asyncio
@@ -12,6 +13,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 import hpack
+import streamed
+from streamed import encode
 
 DATA, HEADERS, RST_STREAM, WINDOW_UPDATE, CONTINUATION = 0, 1, 3, 8, 9
 END_STREAM, END_HEADERS, PADDED, PRIORITY = 0x1, 0x4, 0x8, 0x20
@@ -21,7 +24,9 @@ UNIMPLEMENTED, INTERNAL_ERROR = 12, 2
 SHARED_STREAM = "/evenkeel.v3.Requests/Stream"
 
 # What can happen to a response, besides being replaced by `http_status` or `grpc_status`.
-DISCONNECT, HOLD = "disconnect", "hold"
+# A shared stream shows progress while it holds a response, and nothing at all in silence. For a call the two are the same.
+DISCONNECT, HOLD, SILENCE = "disconnect", "hold", "silence"
+FRAME_BYTES_MAX, PROGRESS_SECONDS = 16_384, 0.1
 
 
 def http_status(code):
@@ -36,9 +41,6 @@ def grpc_status(code):
 
 def overloaded():
     """A gateway's refusal for lack of capacity."""
-
-    def encode(number, content):
-        return bytes([number << 3 | 2, len(content)]) + content
 
     def detail(name, content):
         return encode(3, encode(1, b"type.googleapis.com/google.rpc." + name) + encode(2, content))
@@ -65,7 +67,7 @@ def headers_frame(flags, stream, headers):
 class Fault:
     """Befalls the responses to requests whose path or body contains `marker`, so the gateway has served those.
 
-    On the shared stream it befalls all later responses, whichever request they answer.
+    On a shared stream, a hold or an overload befalls only that request. Any other fault befalls the rest of the stream.
     """
 
     marker: bytes
@@ -77,8 +79,24 @@ class Fault:
     def end(self):
         """Delivers what was held."""
         self.times, self.effect = 0, None
-        for pipe, data in self.held:
-            pipe.send(data)
+        for deliver in self.held:
+            deliver()
+        self.held.clear()
+
+
+@dataclass
+class KeptRequest:
+    """The proxy passes nothing more of the connection on which this comes, and only later this one frame."""
+
+    marker: bytes
+    struck: asyncio.Event = field(default_factory=asyncio.Event)
+    send: object = None
+    response: asyncio.Future = field(default_factory=asyncio.Future)
+
+    async def deliver(self):
+        """Returns the gateway's response."""
+        self.send()
+        return await self.response
 
 
 @dataclass
@@ -92,6 +110,18 @@ class Exchange:
     is_forwarded: bool = True
     has_response: bool = False
     is_replaced: bool = False
+    shared: SharedStream | None = None
+
+
+@dataclass
+class SharedStream:
+    inbound: streamed.Messages = field(default_factory=streamed.Messages)
+    outbound: streamed.Messages = field(default_factory=lambda: streamed.Messages(FRAME_BYTES_MAX))
+    # By tag. A withdrawal leaves its request in place.
+    requests: dict = field(default_factory=dict)
+    held: set = field(default_factory=set)
+    window: int = 0
+    shows_progress: bool = False
 
 
 class Proxy:
@@ -107,8 +137,9 @@ class Proxy:
         self.first_accepted_at = math.inf
         # Responds as a gateway does that is older than the client, and knows none of its methods in `evenkeel.v3`.
         self.is_old = False
-        # Refuses the shared stream as a proxy that passes no streams does, so that a busy client makes single calls.
-        self.refuses_shared_stream = False
+        # Limits what the gateway allows a shared stream.
+        self.window_max = math.inf
+        self.to_keep = None
         self.exchanges, self.faults, self._connections, self._server = [], [], set(), None
 
     async def up(self):
@@ -131,6 +162,10 @@ class Proxy:
         self.faults.append(Fault(marker.encode(), effect, times))
         return self.faults[-1]
 
+    def keep_request(self, marker):
+        self.to_keep = KeptRequest(marker.encode())
+        return self.to_keep
+
     def shared_streams(self):
         return [exchange for exchange in self.exchanges if exchange.path == SHARED_STREAM]
 
@@ -142,12 +177,23 @@ class Proxy:
     def silence_shared_streams(self):
         """As when a proxy has sent those to a machine that loses power, and sends new calls to another."""
         for stream in self.shared_streams():
-            stream.fault = Fault(b"", HOLD, 0)
+            stream.fault = Fault(b"", SILENCE, 0)
 
-    def is_unimplemented(self, path):
-        if self.is_old:
-            return path.startswith("/evenkeel.v3.")
-        return self.refuses_shared_stream and path == SHARED_STREAM
+    def attempts(self, marker):
+        """The calls and the requests on shared streams that contain this text."""
+        return [
+            exchange
+            for exchange in self.exchanges
+            for request in (exchange.shared.requests.values() if exchange.shared else [exchange.request])
+            if marker.encode() in request
+        ]
+
+    def fault_for(self, request):
+        """A fault counts only once it meets a response, because the client may give up an attempt before."""
+        fault = next((fault for fault in self.faults if fault.times > 0 and fault.marker in request), None)
+        if fault:
+            fault.times -= 1
+        return fault
 
     def stall(self, seconds):
         """Delivers nothing for so long, and then everything."""
@@ -156,7 +202,7 @@ class Proxy:
     def silence_open_streams(self):
         """Their connections still pass pings and new calls."""
         for exchange in self.exchanges:
-            exchange.fault = Fault(b"", HOLD, 0)
+            exchange.fault = Fault(b"", SILENCE, 0)
 
     def silence_open_connections(self):
         """As when a machine loses power, and a load balancer sends new connections to another."""
@@ -213,9 +259,11 @@ class Pipe:
 class Connection:
     def __init__(self, proxy, to_client, to_gateway):
         self._proxy, self._to_client, self._to_gateway = proxy, to_client, to_gateway
-        self._streams, self.passes_close = {}, True
+        self._streams, self.passes_close, self._is_closed = {}, True, False
+        self._kept = None
 
     def close(self):
+        self._is_closed = True
         self._to_client.close()
         self._to_gateway.close()
 
@@ -245,44 +293,121 @@ class Connection:
                     handle(kind, stream, headers, headers_frame(flags, stream, headers))
                 else:
                     handle(kind, stream, payload, frame(kind, flags, stream, payload))
-        if self.passes_close or handle == self._request:
+        if (self.passes_close or handle == self._request) and not self._kept:
             self.close()
 
     def _request(self, kind, stream, content, encoded):
+        if self._kept:
+            return None
+        if kind == DATA and self._proxy.to_keep and self._proxy.to_keep.marker in content:
+            self._kept, self._proxy.to_keep = self._proxy.to_keep, None
+            self._kept.send = lambda: self._to_gateway.send(encoded)
+            return self._kept.struck.set()
         if kind == HEADERS and stream not in self._streams:
             self._streams[stream] = exchange = Exchange(dict(content)[":path"], connection=self)
             exchange.pace = dict(content).get("evenkeel-pace")
             self._proxy.exchanges.append(exchange)
-            if self._proxy.is_unimplemented(exchange.path):
+            if exchange.path == SHARED_STREAM:
+                exchange.shared = SharedStream()
+            if self._proxy.is_old and exchange.path.startswith("/evenkeel.v3."):
                 exchange.is_forwarded = False
                 self._to_client.send(headers_frame(END_STREAM, stream, grpc_status(UNIMPLEMENTED)))
         exchange = self._streams.get(stream)
         if exchange and not exchange.is_forwarded:
             return discard(kind, content, self._to_client)
+        if exchange and exchange.shared and kind == RST_STREAM:
+            exchange.is_forwarded, exchange.is_replaced = False, True
         if kind == DATA:
             exchange.request += content
+            for message, _ in exchange.shared.inbound.feed(content) if exchange.shared else ():
+                for tag, request in streamed.tagged(message):
+                    exchange.shared.requests.setdefault(tag, request)
         return self._to_gateway.send(encoded)
 
     def _response(self, kind, stream, content, encoded):
+        if self._kept:
+            if kind == DATA and any(tag for tag, _ in streamed.tagged(content[streamed.PREFIX_BYTES :])):
+                self._kept.response.set_result(content)
+                self.close()
+            return None
         exchange = self._streams.get(stream)
         if exchange and exchange.is_replaced:
             return discard(kind, content, self._to_gateway)
-        # A fault counts only once it meets a response, because the client may give up an attempt before.
-        is_first = exchange and kind == HEADERS and not exchange.has_response
-        is_shared = exchange and kind == DATA and exchange.path == SHARED_STREAM
-        for fault in self._proxy.faults if is_first or is_shared else ():
-            if not exchange.fault and fault.times > 0 and fault.marker in exchange.path.encode() + exchange.request:
-                exchange.fault, fault.times = fault, fault.times - 1
-        if exchange and kind == HEADERS:
-            exchange.has_response = True
-        if exchange and kind == DATA:
+        if not exchange or kind not in (HEADERS, DATA, RST_STREAM):
+            return self._to_client.send(encoded)
+        if kind == HEADERS and not exchange.has_response and not exchange.shared and not exchange.fault:
+            exchange.fault = self._proxy.fault_for(exchange.path.encode() + exchange.request)
+        if kind == DATA:
             exchange.response_bytes += len(content)
-        fault = exchange and exchange.fault
-        if not fault or not fault.effect or kind not in (HEADERS, DATA, RST_STREAM):
+        elif exchange.shared and exchange.has_response:
+            # The stream has ended.
+            exchange.shared.held.clear()
+        if kind != DATA or not exchange.shared:
+            return self._pass(stream, exchange, encoded)
+        for message, part in exchange.shared.outbound.feed(content):
+            if part:
+                self._pass(stream, exchange, frame(DATA, 0, stream, part))
+            else:
+                exchange.shared.window = min(streamed.window(message), self._proxy.window_max)
+                responses = [self._shared_response(stream, exchange, *one) for one in streamed.tagged(message)]
+                self._pass_responses(stream, exchange, [response for response in responses if response])
+        return None
+
+    def _shared_response(self, stream, exchange, tag, response):
+        """What the client gets in its place, if anything."""
+        shared = exchange.shared
+        # This is the response to a withdrawal.
+        if tag in shared.held:
+            shared.held.remove(tag)
+            return response
+        fault = not exchange.fault and tag and self._proxy.fault_for(exchange.path.encode() + shared.requests[tag])
+        if not fault:
+            return response
+        fault.struck.set()
+        if fault.effect == overloaded():
+            return streamed.overloaded(tag)
+        if fault.effect != HOLD:
+            exchange.fault = fault
+            return response
+
+        def deliver():
+            shared.held.discard(tag)
+            self._pass_responses(stream, exchange, [response])
+
+        shared.held.add(tag)
+        fault.held.append(deliver)
+        if not shared.shows_progress:
+            self._show_progress(stream, exchange)
+        return None
+
+    def _show_progress(self, stream, exchange):
+        """The gateway has responded, so it shows none."""
+        exchange.shared.shows_progress = bool(exchange.shared.held) and exchange.is_forwarded and not self._is_closed
+        if exchange.shared.shows_progress:
+            self._pass_responses(stream, exchange, [])
+            asyncio.get_running_loop().call_later(PROGRESS_SECONDS, self._show_progress, stream, exchange)
+
+    def _pass_responses(self, stream, exchange, responses):
+        shared = exchange.shared
+        if exchange.is_replaced or not exchange.is_forwarded:
+            return
+        if not shared.outbound.is_between_messages():
+            asyncio.get_running_loop().call_later(0.01, self._pass_responses, stream, exchange, responses)
+            return
+        message = streamed.responses(responses, shared.window + len(shared.held))
+        for start in range(0, len(message), FRAME_BYTES_MAX):
+            self._pass(stream, exchange, frame(DATA, 0, stream, message[start : start + FRAME_BYTES_MAX]))
+
+    def _pass(self, stream, exchange, encoded):
+        """Sends a frame to the client, unless the exchange has a fault."""
+        fault, is_first, exchange.has_response = exchange.fault, not exchange.has_response, True
+        if exchange.is_replaced:
+            return None
+        if not fault or not fault.effect:
             return self._to_client.send(encoded)
         fault.struck.set()
-        if fault.effect == HOLD:
-            return fault.held.append((self._to_client, encoded))
+        if fault.effect in (HOLD, SILENCE):
+            return fault.held.append(lambda: self._to_client.send(encoded))
         if fault.effect == DISCONNECT:
             return self.close()
         exchange.is_replaced = True

@@ -4,14 +4,14 @@ import asyncio
 import time
 
 from processes import until
-from proxy import DISCONNECT, HOLD, grpc_status, http_status, overloaded
+from proxy import DISCONNECT, HOLD, SILENCE, grpc_status, http_status, overloaded
 from stage import NO_TIMEOUTS, SHORT_TIMEOUT_MS, heavy_scenario, persist, scenario, scenario_for
 
 UNAUTHENTICATED = 16
 # A bare 12, UNIMPLEMENTED, means that the gateway is older than the client.
 LOSSES = {
     "connection": [DISCONNECT],
-    "silence": [HOLD],
+    "silence": [SILENCE],
     "error_page": [http_status(code) for code in (400, 401, 403, 404, 413, 429, 500, 502, 504)],
     "bare_status": [grpc_status(code) for code in (3, 5, 7, 8, 9, 11, 13, 14, 16)],
 }
@@ -34,8 +34,8 @@ async def kept_gateway(stage, client, proxies):
         for _ in range(2):
             await client.put(key=key, value="v")
             await client.get(key=key)
-        used = [proxy for proxy in proxies for exchange in proxy.exchanges if key.encode() in exchange.request]
-        if len(set(used)) == 1:
+        used = [proxy for proxy in proxies if proxy.attempts(key)]
+        if len(used) == 1:
             return used[0]
     raise AssertionError("the calls go to several gateways")
 
@@ -97,13 +97,13 @@ async def a_caller_with_a_short_timeout_of_its_own_leaves_a_silent_gateway(stage
     client = await stage.client(*(proxy.address for proxy in proxies), stateful=True)
     kept = await kept_gateway(stage, client, proxies)
     [other] = set(proxies) - {kept}
-    for proxy in proxies:
-        proxy.inject("impatient", HOLD)
-    for _ in range(20):
+    kept.is_silent = True
+    other.inject("impatient", HOLD)
+    for _ in range(50):
         call = client.get(key="impatient")
-        assert await call.is_pending_after(0.5)
+        assert await call.is_pending_after(0.2)
         await call.cancel()
-        if any(b"impatient" in exchange.request for exchange in other.exchanges):
+        if other.attempts("impatient"):
             return
     raise AssertionError("all calls go to the silent gateway")
 
@@ -120,11 +120,9 @@ async def a_write_whose_response_is_lost_applies_once(stage, effects):
 
 @scenario_for(**LOSSES)
 async def a_write_without_any_response_is_unknown(stage, effects):
-    client, proxy = await stage.proxied_client(timeout_ms=SHORT_TIMEOUT_MS * 2)
-    proxy.refuses_shared_stream = True
-    await persist(lambda: client.get(key=stage.name))
-
     async def lose(key, effect):
+        client, proxy = await stage.proxied_client(timeout_ms=SHORT_TIMEOUT_MS * 2)
+        await persist(lambda: client.get(key=stage.name))
         proxy.inject(key, effect)
         await client.increment(key=key).fails("unknown")
         assert await until(lambda: stage.cluster.get(key)) == "1", effect
@@ -162,11 +160,10 @@ async def a_refused_retry_leaves_the_first_attempt_unknown(stage):
 @heavy_scenario
 async def calls_that_wait_hold_up_no_other(stage):
     client, proxy = await stage.proxied_client(stateful=True, **NO_TIMEOUTS)
-    proxy.refuses_shared_stream = True
     await client.put(key=stage.name, value="v")
-    # As for a partition without a leader. These are more calls than Java starts at once.
+    # As for a partition without a leader. These are more calls than a window has.
     fault = proxy.inject("leaderless", HOLD)
-    waiting = [client.get(key="leaderless") for _ in range(1_100)]
+    waiting = [client.get(key="leaderless") for _ in range(2_200)]
     assert (await client.get(key=stage.name))["value"] == "v"
     fault.end()
     assert await asyncio.gather(*waiting) == [None] * len(waiting)

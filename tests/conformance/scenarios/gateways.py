@@ -141,11 +141,9 @@ async def a_client_tries_the_other_addresses_of_a_name(stage):
 async def a_timeout_does_not_cost_the_only_connection(stage):
     client, proxy = await stage.proxied_client(stateful=True)
     await client.put(key=stage.name, value="v")
-    # Clients do not replace a connection that is younger.
-    await asyncio.sleep(5.5)
     proxy.refuse_connections()
-    fault = proxy.inject(stage.name, HOLD, times=1)
-    assert (await client.get(key=stage.name))["value"] == "v"
+    fault = proxy.inject("Records/List", HOLD, times=1)
+    assert [record["value"] for record in await client.list(prefix=stage.name)] == ["v"]
     assert fault.struck.is_set()
 
 
@@ -153,6 +151,5 @@ async def a_timeout_does_not_cost_the_only_connection(stage):
 async def a_silent_connection_is_replaced(stage):
     client, proxy = await stage.proxied_client(stateful=True)
     assert await client.increment(key=stage.name) == 1
-    await asyncio.sleep(5.5)
     proxy.silence_open_connections()
     assert await client.increment(key=stage.name) == 2

@@ -1,24 +1,20 @@
-"""The stream on which a busy client sends its gets and writes."""
+"""The stream on which a client sends its gets and writes."""
 
 import asyncio
-import time
 from contextlib import asynccontextmanager
 
 from processes import until
 from proxy import HOLD, SHARED_STREAM, Proxy
 from stage import LONG_TTL_MS, NO_TIMEOUTS, heavy_scenario, scenario, scenario_for
 
-# Twice as many as open a stream.
 CALLERS = 16
-# After a stream was refused, a client opens none on that connection for so long.
-PAUSE_SECONDS = 5
 
 
 @asynccontextmanager
-async def busy_client(stage, refuses_shared_stream=False):
-    """Yields a client and its proxy once the stream serves or is refused. Gets keep the client busy meanwhile."""
+async def busy_client(stage):
+    """Yields a client and its proxy once the stream serves. Gets keep the client busy meanwhile."""
     client, proxy = await stage.proxied_client(stateful=True, **NO_TIMEOUTS)
-    proxy.refuses_shared_stream, done = refuses_shared_stream, asyncio.Event()
+    done = asyncio.Event()
     # The calls then overlap, however fast the gateway is.
     proxy.latency = 0.03
 
@@ -29,7 +25,7 @@ async def busy_client(stage, refuses_shared_stream=False):
     async def is_settled():
         if callers.done():
             await callers
-        return any(b"missing" in stream.request or not stream.is_forwarded for stream in proxy.shared_streams())
+        return proxy.attempts("missing")
 
     callers = asyncio.gather(*(keep_busy() for _ in range(CALLERS)))
     try:
@@ -43,7 +39,7 @@ async def busy_client(stage, refuses_shared_stream=False):
 
 
 def methods_with(proxy, key):
-    return {exchange.path for exchange in proxy.exchanges if key.encode() in exchange.request}
+    return {exchange.path for exchange in proxy.attempts(key)}
 
 
 async def write_and_read(client, key):
@@ -52,6 +48,14 @@ async def write_and_read(client, key):
     assert await client.increment(key=key) == 2
     await client.put(key=key, value="3", ttl_ms=LONG_TTL_MS)
     assert await client.get(key=key) == {"key": key, "value": "3", "ttl_ms": LONG_TTL_MS}
+
+
+@scenario_for(small="v", large="v" * 70_000)
+async def a_lone_caller_takes_the_stream_from_its_first_call(stage, value):
+    client, proxy = await stage.proxied_client(**NO_TIMEOUTS)
+    await client.put(key=stage.name, value=value)
+    assert (await client.get(key=stage.name))["value"] == value
+    assert methods_with(proxy, stage.name) == {SHARED_STREAM}
 
 
 @heavy_scenario
@@ -70,9 +74,14 @@ async def a_busy_client_sends_its_requests_on_the_shared_stream(stage):
         await client.put(key=key + "x" * 10_000, value="v").fails("refused", reason="KEY_TOO_LARGE")
 
     async def read_large(client):
+        # Another request is then in flight for certain.
+        fault, held = proxy.inject("held", HOLD), client.get(key="held")
+        await fault.struck.wait()
         record = await client.get(key=large)
         assert record["value"] == large_value
         assert await client.batch(operations=[{"get": {"key": large}}]) == [record]
+        fault.end()
+        await held
 
     async with busy_client(stage) as (client, proxy):
         lock = await client.lock(name=pool, ttl_ms=LONG_TTL_MS)
@@ -98,24 +107,18 @@ async def increments_apply_once_when_the_shared_stream_is_cut(stage, cut):
             acknowledged = max(sums)
             assert int((await client.get(key=key))["value"]) >= acknowledged
 
+    async def count_held():
+        return len(fault.held)
+
     async with busy_client(stage) as (client, proxy):
-        proxy.inject(SHARED_STREAM, HOLD, times=1)
+        fault = proxy.inject(key, HOLD, times=CALLERS)
         counters = asyncio.gather(*(count(client) for _ in range(CALLERS)))
-        await until(lambda: stage.cluster.get(key), lambda value: int(value or 0) >= CALLERS)
+        await until(count_held, lambda count: count == CALLERS)
         assert methods_with(proxy, key) == {SHARED_STREAM} and not sums
         cut(proxy)
         await counters
     assert sorted(sums) == list(range(1, 2 * CALLERS + 1))
     assert await stage.cluster.get(key) == str(2 * CALLERS)
-
-
-@scenario
-async def a_busy_client_makes_calls_at_a_gateway_without_the_shared_stream(stage):
-    began = time.monotonic()
-    async with busy_client(stage, refuses_shared_stream=True) as (client, proxy):
-        await asyncio.gather(*(write_and_read(client, f"{stage.name}/{number}") for number in range(4)))
-    tries_max = proxy.accepted * (1 + (time.monotonic() - began) // PAUSE_SECONDS)
-    assert len(proxy.shared_streams()) <= tries_max, "the client asks for the stream again without a pause"
 
 
 @heavy_scenario
@@ -129,18 +132,11 @@ async def a_stream_is_replaced_while_its_callers_go_on(stage):
 
 
 @heavy_scenario
-async def a_silent_stream_takes_no_more_requests(stage):
-    """No attempt times out here, and health checks on the stream's connection are answered."""
+async def the_requests_of_a_silent_stream_move_to_another(stage):
+    """As behind a proxy: no attempt times out here, and the stream's connection works."""
     async with busy_client(stage) as (client, proxy):
         proxy.silence_shared_streams()
-        silent = [stream.fault for stream in proxy.shared_streams()]
-        gets = [client.get(key=stage.name)]
-        while await gets[-1].is_pending_after(0.3):
-            assert len(gets) < 25, "the client stays with the silent stream until that is old"
-            gets.append(client.get(key=stage.name))
-        for fault in silent:
-            fault.end()
-        await asyncio.gather(*gets)
+        assert await client.increment(key=stage.name) == 1
 
 
 @heavy_scenario
@@ -162,3 +158,26 @@ async def a_cancelled_write_on_the_stream_is_not_applied_after_an_outage(stage):
             await stage.cluster.start("broker")
         await client.put(key="later", value="v")
     assert await stage.cluster.get("cancelled") is None
+
+
+@scenario_for(one_key=["a"], two_keys=["a", "b"])
+async def an_abandoned_write_does_not_replace_the_next(stage, names):
+    """Each put stays on a connection that has stalled, and reaches the gateway after the next write of its key."""
+    # Skips before a cluster is started.
+    await stage.client(stateful=True)
+    await stage.own_cluster(partitions=1)
+    client, proxy = await stage.proxied_client(stateful=True, **NO_TIMEOUTS)
+    late = []
+    for name in names:
+        await client.get(key=name)
+        late.append(proxy.keep_request(f"abandoned {name}"))
+        # Otherwise the client would send the put again on another connection.
+        proxy.refuse_connections()
+        put = client.put(key=name, value=f"abandoned {name}")
+        await late[-1].struck.wait()
+        await put.cancel()
+        await proxy.up()
+    await client.batch(operations=[{"put": {"key": name, "value": "newer"}} for name in names])
+    for fault in late:
+        assert b"SUPERSEDED" in await fault.deliver()
+    assert [await stage.cluster.get(name) for name in names] == ["newer"] * len(names)

@@ -36,7 +36,7 @@ class Scene:
         for fault in faults:
             fault.end()
         assert await call == 1
-        used = [proxy for proxy in self.proxies for exchange in proxy.exchanges if key.encode() in exchange.request]
+        used = [proxy for proxy in self.proxies for _ in proxy.attempts(key)]
         assert len(used) == 1, f"{len(used)} attempts"
         return used[0]
 
@@ -50,12 +50,12 @@ async def calls_leave_a_silent_machine_before_their_attempts_time_out(stage, add
         return await scene.write(), time.monotonic() - began
 
     await scene.client.watch(key=f"{stage.name}/earlier")
-    # After a late response, a client takes its gateway for overloaded, and waits for the timeout.
+    # After a late response, a client allows its gateway a longer silence.
     kept, _ = await until(timed_write, lambda result: result[1] < 0.5)
     kept.cut_power()
     if addresses > 1:
         kept.refuse_connections()
-    # Enough for a shared stream. Unanswered pings would close the connection only after a minute.
+    # Unanswered pings would close the connection only after a minute.
     puts = [scene.client.put(key=f"{stage.name}/put/{number}", value="v", if_absent=True) for number in range(12)]
     results = await asyncio.wait_for(asyncio.gather(scene.client.increment(key=stage.name), *puts), 50)
     assert results[0] == 1
@@ -64,6 +64,15 @@ async def calls_leave_a_silent_machine_before_their_attempts_time_out(stage, add
     await scene.client.watch(key=key)
     watches = [exchange for exchange in kept.exchanges if "Watch" in exchange.path and key.encode() in exchange.request]
     assert all(watch.connection.passes_close for watch in watches), "a new watch has tried the silent connection"
+
+
+@scenario_for(two_addresses=2, one_address=1)
+async def a_single_call_leaves_a_silent_machine_before_it_times_out(stage, addresses):
+    scene = await Scene.of(stage, addresses)
+    assert await scene.client.list(prefix=stage.name) == []
+    for proxy in scene.proxies:
+        proxy.cut_power()
+    assert await asyncio.wait_for(scene.client.list(prefix=stage.name), 50) == []
 
 
 @scenario
@@ -87,7 +96,7 @@ async def a_distant_gateway_gets_one_attempt(stage):
 
 @scenario
 async def an_overloaded_gateway_gets_one_attempt(stage):
-    """Its queue grows, and health checks wait in it too. The other gateway is idle."""
+    """Its queue grows, and its progress waits in it too. The other gateway is idle."""
     scene = await Scene.of(stage)
     kept = await scene.write()
     for seconds in (0.05, 0.1, 0.2, 0.4, 0.8):
