@@ -27,33 +27,94 @@ EXPOSED = (3, 4)
 SHELTERED = (1, 2, 5)
 
 
-class Cluster:
+class Installation:
+    """The servers of one `evenkeel init`, by the number of their machine."""
+
     def __init__(self, binary, folder):
         self.folder = folder
         self.secrets = folder / "prod"
         self._binary = binary
-        self._brokers = {}
+        self._servers = {}
+
+    async def _provision(self, hosts, partitions):
+        library = Path(__file__).with_name("slow_syncs.c")
+        compile_ = ["cc", "-Wall", "-Werror", "-shared", "-fPIC", "-o", self.folder / "slow_syncs.so", library]
+        require(await run(compile_, self.folder / "cc.log"), "a C compiler")
+        await self.must("init", self.secrets, "--host", ",".join(hosts), "--partitions", partitions)
+        for node in range(len(hosts)):
+            await self.must("install", self.secrets / f"broker-{node}.tar", "--root", self.folder / f"machine-{node}")
+        self._tls = ssl.create_default_context(cafile=self.secrets / "ca.crt")
+        self._token = (self.secrets / "operator.token").read_text().strip()
+
+    async def start(self, node):
+        variables = {"LD_PRELOAD": self.folder / "slow_syncs.so", "SLOW_WHILE_THERE_IS": self._slow_flag(node)}
+        command = [self._binary, "broker", "--config", self._settings(node), "--limits-threads=1"]
+        self._servers[node] = await start(command, self._log(node), variables, group=_group(node))
+
+    async def close(self):
+        for process in self._servers.values():
+            await kill(process)
+
+    async def succeeds(self, *words):
+        return await run([self._binary, *words], self.folder / "cli.log", {"XDG_CONFIG_HOME": self.folder})
+
+    async def must(self, *words):
+        require(await self.succeeds(*words), f"`evenkeel {words[0]}` to succeed:\n{tail(self.folder / 'cli.log')}")
+
+    async def readiness(self, node):
+        """The status of its gateway's probe, or None if that gets no response within a second."""
+        status, _ = await self._http(node, MONITORING_PORT, "GET", "/actuator/health/gateway", timeout=1)
+        return status
+
+    async def requests(self, node):
+        """How many requests its gateway has completed, by (method, status)."""
+        series = r'(?m)^evenkeel_gateway_requests_total{method="(\w+)",status="(\w+)"} (\d+)'
+        page = await self._persist("GET", "/metrics", None, node, MONITORING_PORT)
+        return {(method, status): int(count) for method, status, count in re.findall(series, page)}
+
+    async def _persist(self, method, path, body=None, node=0, port=API_PORT):
+        async def attempt():
+            status, text = await self._http(node, port, method, path, body)
+            require(status is None or not 400 <= status < 500, f"{method} {path} to succeed: {text}")
+            return status is not None and status < 300 and text
+
+        return await until(f"a response to {method} {path}", attempt)
+
+    async def _http(self, node, port, method, path, body=None, timeout=10):
+        def exchange():
+            try:
+                with closing(HTTPSConnection(HOSTS[node], port, timeout=timeout, context=self._tls)) as connection:
+                    connection.request(method, path, body, {"Authorization": f"Bearer {self._token}"})
+                    response = connection.getresponse()
+                    return response.status, response.read().decode()
+            except (OSError, HTTPException) as error:
+                return None, repr(error)
+
+        return await asyncio.to_thread(exchange)
+
+    def _log(self, node):
+        return self.folder / f"server-{node}.log"
+
+    def _slow_flag(self, node):
+        return self.folder / f"slow-{node}"
+
+    def _settings(self, node):
+        return self.folder / f"machine-{node}/etc/evenkeel/broker.toml"
+
+
+class Cluster(Installation):
+    def __init__(self, binary, folder):
+        super().__init__(binary, folder)
         self._to_restart = set()
         self._prefixes = {}
 
     async def install(self):
-        library = Path(__file__).with_name("slow_syncs.c")
-        compile_ = ["cc", "-Wall", "-Werror", "-shared", "-fPIC", "-o", self.folder / "slow_syncs.so", library]
-        require(await run(compile_, self.folder / "cc.log"), "a C compiler")
-        await self.must("init", self.secrets, "--host", ",".join(HOSTS), "--partitions", len(HOSTS))
+        await self._provision(HOSTS, partitions=len(HOSTS))
         await self.must("tls", "issue", self.secrets, "proxy", "--role", "read", "--host", PROXY_HOST)
-        for node in range(len(HOSTS)):
-            await self.must("install", self.secrets / f"broker-{node}.tar", "--root", self.folder / f"machine-{node}")
-        self._tls = ssl.create_default_context(cafile=self.secrets / "ca.crt")
-        self._token = (self.secrets / "operator.token").read_text().strip()
         await self.heal()
         exposed = [id_ for id_, replicas in (await self.replicas()).items() if set(BACK_MACHINES) <= set(replicas)]
         require(tuple(exposed) == EXPOSED, f"the partitions {EXPOSED} on the machines {BACK_MACHINES}, not {exposed}")
         await self._find_prefixes()
-
-    async def close(self):
-        for process in self._brokers.values():
-            await kill(process)
 
     def key(self, partition, name):
         return self._prefixes[partition] + name
@@ -69,27 +130,21 @@ class Cluster:
 
     # Faults
 
-    async def start(self, node):
-        settings = self.folder / f"machine-{node}/etc/evenkeel/broker.toml"
-        variables = {"LD_PRELOAD": self.folder / "slow_syncs.so", "SLOW_WHILE_THERE_IS": self._slow_flag(node)}
-        command = [self._binary, "broker", "--config", settings, "--limits-threads=1"]
-        self._brokers[node] = await start(command, self._log(node), variables, group=_group(node))
-
     async def stop(self, node):
         """As systemd does."""
-        self._brokers[node].terminate()
-        status = await asyncio.wait_for(self._brokers[node].wait(), WAIT_SECONDS)
-        del self._brokers[node]
+        self._servers[node].terminate()
+        status = await asyncio.wait_for(self._servers[node].wait(), WAIT_SECONDS)
+        del self._servers[node]
         require(status == 0, f"broker {node} to stop cleanly:\n{tail(self._log(node))}")
 
     async def kill(self, node):
-        await kill(self._brokers.pop(node))
+        await kill(self._servers.pop(node))
 
     def pause(self, node):
-        self._brokers[node].send_signal(signal.SIGSTOP)
+        self._servers[node].send_signal(signal.SIGSTOP)
 
     def resume(self, node):
-        self._brokers[node].send_signal(signal.SIGCONT)
+        self._servers[node].send_signal(signal.SIGCONT)
 
     def slow_down_disk(self, node):
         self._slow_flag(node).touch()
@@ -119,11 +174,11 @@ class Cluster:
         await set_firewall()
         for node in range(len(HOSTS)):
             self._slow_flag(node).unlink(missing_ok=True)
-            if node not in self._brokers:
+            if node not in self._servers:
                 await self.start(node)
 
         async def is_balanced():
-            for node, process in self._brokers.items():
+            for node, process in self._servers.items():
                 require(process.returncode is None, f"broker {node} to run:\n{tail(self._log(node))}")
             if not (await self.succeeds("health") and await self.succeeds("rebalance")):
                 return False
@@ -134,12 +189,6 @@ class Cluster:
         await until("a healthy and balanced cluster", is_balanced)
 
     # Observations
-
-    async def succeeds(self, *words):
-        return await run([self._binary, *words], self.folder / "cli.log", {"XDG_CONFIG_HOME": self.folder})
-
-    async def must(self, *words):
-        require(await self.succeeds(*words), f"`evenkeel {words[0]}` to succeed:\n{tail(self.folder / 'cli.log')}")
 
     async def replicas(self):
         return {one["partitionId"]: [r["nodeId"] for r in one["replicas"]] for one in await self._partitions()}
@@ -155,46 +204,14 @@ class Cluster:
         require(not page["nextPageToken"], f"one page below {prefix}")
         return {record["key"]: record["value"] for record in page["records"]}
 
-    async def readiness(self, node):
-        """The status of its gateway's probe, or None if that gets no response within a second."""
-        status, _ = await self._http(node, MONITORING_PORT, "GET", "/actuator/health/gateway", timeout=1)
-        return status
-
     async def failed_preconditions(self):
         """How many requests the gateways have refused for that, by (node, whether they came on a stream)."""
-        series = r'(?m)^evenkeel_gateway_requests_total{method="(\w+)",status="FAILED_PRECONDITION"} (\d+)'
-        pages = await asyncio.gather(*(self._persist("GET", "/metrics", None, n, MONITORING_PORT) for n in GATEWAYS))
         counts = Counter()
-        for node, page in zip(GATEWAYS, pages, strict=True):
-            for method, count in re.findall(series, page):
-                counts[node, method == "WriteStream"] += int(count)
+        for node, requests in zip(GATEWAYS, await asyncio.gather(*map(self.requests, GATEWAYS)), strict=True):
+            for (method, status), count in requests.items():
+                if status == "FAILED_PRECONDITION":
+                    counts[node, method == "WriteStream"] += count
         return counts
-
-    async def _persist(self, method, path, body=None, node=0, port=API_PORT):
-        async def attempt():
-            status, text = await self._http(node, port, method, path, body)
-            require(status is None or not 400 <= status < 500, f"{method} {path} to succeed: {text}")
-            return status is not None and status < 300 and text
-
-        return await until(f"a response to {method} {path}", attempt)
-
-    async def _http(self, node, port, method, path, body=None, timeout=10):
-        def exchange():
-            try:
-                with closing(HTTPSConnection(HOSTS[node], port, timeout=timeout, context=self._tls)) as connection:
-                    connection.request(method, path, body, {"Authorization": f"Bearer {self._token}"})
-                    response = connection.getresponse()
-                    return response.status, response.read().decode()
-            except (OSError, HTTPException) as error:
-                return None, repr(error)
-
-        return await asyncio.to_thread(exchange)
-
-    def _log(self, node):
-        return self.folder / f"broker-{node}.log"
-
-    def _slow_flag(self, node):
-        return self.folder / f"slow-{node}"
 
 
 def _group(node):

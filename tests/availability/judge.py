@@ -13,10 +13,13 @@ SLOW_MARGIN = 0.2
 SLOW_GRACE = 1
 RECOVERY_SECONDS = 5
 RECOVERY_WINDOW = 2
-OVERWRITES_TOLERATED = 2
-# Signs of a machine that lacks CPU.
+# A client leaves a silent machine after about 0.6 s. Behind a proxy, its first new stream may lead there again.
+SILENCE_SECONDS_MAX = 1.2
 CONTROL_MEDIAN_MAX = 0.2
+# Signs of a machine that lacks CPU. See `machine.Interval`.
 LATENESS_MAX = 0.4
+FOREIGN_SHARE_MAX = 0.25
+WAITING_THREADS_MAX = 1
 
 
 @dataclass(frozen=True)
@@ -24,6 +27,7 @@ class Call:
     start: float
     took: float
     error: str | None = None
+    partition: int = 0
 
 
 @dataclass(frozen=True)
@@ -31,8 +35,6 @@ class Observation:
     # Those to healthy partitions.
     calls: list
     lost_lock: bool = False
-    # Keys at which a cancelled put has replaced the acknowledged one after it.
-    overwritten: int = 0
     # What is wrong whatever the control has seen.
     violations: list = field(default_factory=list)
 
@@ -47,6 +49,8 @@ class Terms:
     grace: float
     # What the fault may cost the control.
     outage: float
+    # If a machine falls silent: the partitions that keep their leader.
+    unaffected: tuple = ()
 
     def loss(self, calls, is_lost):
         return sum(map(is_lost, calls)) / self.calls_per_second
@@ -56,17 +60,43 @@ def has_failed(call):
     return call.error is not None
 
 
-def starvation(control, terms, lateness):
-    """Why the machine was too busy for a verdict, or None. `lateness` is that of the runner's own timers."""
-    loss = terms.loss(control.calls, has_failed)
-    usual = median(call.took for call in control.calls)
-    if loss > terms.outage:
-        return f"the control failed {loss:.1f} s of calls, where the fault explains {terms.outage} s"
-    if usual > CONTROL_MEDIAN_MAX:
-        return f"the control's median call took {usual:.2f} s"
+def starvation(intervals):
+    """Why the machine was too busy for a verdict, or None. A run that is its own only load has no excuse."""
+    lateness = max((interval.lateness for interval in intervals), default=0)
     if lateness > LATENESS_MAX:
-        return f"the runner was {lateness:.1f} s late"
+        return f"the runner woke {lateness:.1f} s late"
+    shares = [one.foreign_share for one in intervals if one.waiting_threads > WAITING_THREADS_MAX]
+    if crowded := [share for share in shares if share > FOREIGN_SHARE_MAX]:
+        return f"other programs took up to {max(crowded):.0%} of the CPU in {len(crowded)} s in which the run waited for it"
     return None
+
+
+def control_failures(control, terms, deadline):
+    """Each way in which the servers or the proxy have served the control worse than the fault explains."""
+    found = []
+    loss = terms.loss(control.calls, has_failed)
+    explained = terms.outage if deadline == SHORT_DEADLINE else 0
+    if loss > explained:
+        example = _commonest_error(control.calls)
+        found.append(f"the control failed {loss:.2f} s of calls, where the fault explains {explained} s, such as {example}")
+    usual = median(call.took for call in control.calls)
+    if usual > CONTROL_MEDIAN_MAX:
+        found.append(f"the control's median call took {usual:.2f} s")
+    return found
+
+
+def _commonest_error(calls):
+    [(error, _)] = Counter(call.error for call in calls if has_failed(call)).most_common(1)
+    return error[:200]
+
+
+def own_failures(busy, terms, deadline):
+    """What a client must achieve whatever the control has seen, if it gets enough CPU."""
+    found = ["lost its lock"] if busy.lost_lock else []
+    longest = max((call.took for call in busy.calls if call.partition in terms.unaffected), default=0)
+    if deadline == DEFAULT_DEADLINE and longest > SILENCE_SECONDS_MAX:
+        found.append(f"the silent machine delayed a call to a partition with a leader by {longest:.1f} s")
+    return found
 
 
 def shortfalls(busy, control, terms, deadline):
@@ -81,8 +111,7 @@ def shortfalls(busy, control, terms, deadline):
     grace = terms.grace if deadline == SHORT_DEADLINE else 0
     ours, theirs = (terms.loss(one.calls, has_failed) for one in (busy, control))
     if ours > LOSS_FACTOR * theirs + grace:
-        errors = Counter(call.error for call in busy.calls if has_failed(call))
-        found.append(f"failed {ours:.2f} s of calls against {theirs:.2f} s, such as {errors.most_common(1)[0][0]:.200}")
+        found.append(f"failed {ours:.2f} s of calls against {theirs:.2f} s, such as {_commonest_error(busy.calls)}")
     ours, theirs = (terms.loss(one.calls, is_bad) for one in (busy, control))
     if ours > LOSS_FACTOR * theirs + terms.grace + SLOW_GRACE:
         found.append(f"{ours:.1f} s of calls failed or took over {slow:.2f} s, against {theirs:.1f} s")
@@ -91,10 +120,6 @@ def shortfalls(busy, control, terms, deadline):
     theirs = _recovery(control.calls, terms, is_bad, bad_share=1 / 4)
     if ours > theirs + RECOVERY_SECONDS:
         found.append(f"was still in trouble {ours:.0f} s after the fault, against {theirs:.0f} s")
-    if busy.lost_lock and not control.lost_lock:
-        found.append("lost its lock")
-    if busy.overwritten > control.overwritten + OVERWRITES_TOLERATED:
-        found.append(f"{busy.overwritten} cancelled puts overwrote the next put, against {control.overwritten}")
     return found
 
 

@@ -1,13 +1,14 @@
-"""The run's own network: a namespace that has only loopback, its firewall, and a link that delays."""
+"""The run's own network: a namespace that has only loopback, its firewall, and links that limit or delay."""
 
 import asyncio
 import ctypes
 import os
 import subprocess
 import time
-from contextlib import closing, suppress
+from contextlib import asynccontextmanager, closing, suppress
 
 CLONE_NEWNET = 0x40000000
+LINK_QUEUE_SECONDS = 0.1
 
 
 def enter_namespace():
@@ -21,7 +22,32 @@ async def set_firewall(*rules):
     """Replaces the rules for outgoing packets. On loopback, that is all of them."""
     chain = ["chain out {", "type filter hook output priority 0", *rules, "}"]
     script = ["table ip faults", "delete table ip faults", "table ip faults {", *chain, "}", ""]
-    await asyncio.to_thread(subprocess.run, ["nft", "-f", "-"], input="\n".join(script), text=True, check=True)
+    await _configure(["nft", "-f", "-"], script)
+
+
+@asynccontextmanager
+async def limited_link(address, bytes_per_second):
+    """All connections to the address share that rate in each direction, and have the packets of Ethernet."""
+    host, port = address.split(":")
+    script = ["qdisc add dev lo root handle 1: htb"]
+    for number, (end, side) in enumerate((("dst", "dport"), ("src", "sport")), start=1):
+        packets = f"match ip {end} {host} match ip {side} {port} 0xffff"
+        script += [
+            f"class add dev lo parent 1: classid 1:{number} htb rate {bytes_per_second}bps quantum 1500",
+            f"qdisc add dev lo parent 1:{number} bfifo limit {int(bytes_per_second * LINK_QUEUE_SECONDS)}",
+            f"filter add dev lo parent 1: protocol ip u32 {packets} flowid 1:{number}",
+        ]
+    await _configure(["ip", "-batch", "-"], ["link set lo mtu 1500 gso_max_segs 1"])
+    await _configure(["tc", "-batch", "-"], script)
+    try:
+        yield
+    finally:
+        await _configure(["tc", "-batch", "-"], ["qdisc del dev lo root"])
+        await _configure(["ip", "-batch", "-"], ["link set lo mtu 65536 gso_max_segs 65535"])
+
+
+async def _configure(command, lines):
+    await asyncio.to_thread(subprocess.run, command, input="\n".join(lines), text=True, check=True)
 
 
 class Link:

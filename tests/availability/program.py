@@ -2,7 +2,9 @@
 
 import asyncio
 import itertools
+import re
 from collections import Counter
+from pathlib import Path
 
 from processes import kill, require, start, tail
 
@@ -28,7 +30,9 @@ class Request:
 
 
 class Program:
-    async def start(self, command, log, variables, cleanup):
+    async def start(self, command, log, secrets, cleanup):
+        variables = {"EVENKEEL_CA": secrets / "ca.crt", "EVENKEEL_TOKEN_FILE": secrets / "app.token"}
+        variables["GORACE"] = "halt_on_error=1"
         pipe = asyncio.subprocess.PIPE
         self._process = await start(command, log, variables, stdin=pipe, stdout=pipe)
         self._log = log
@@ -41,13 +45,23 @@ class Program:
     def require_running(self):
         require(not self._reader.done(), f"{self._log.stem} to run:\n{tail(self._log)}")
 
-    async def ask(self, op, client, key, number=0):
+    def peak_memory(self):
+        """In bytes."""
+        status = Path(f"/proc/{self._process.pid}/status").read_text()
+        return int(re.search(r"VmHWM:\s+(\d+) kB", status)[1]) << 10
+
+    def reset_peak_memory(self):
+        """Returns the memory that it has now."""
+        Path(f"/proc/{self._process.pid}/clear_refs").write_text("5")
+        return self.peak_memory()
+
+    async def ask(self, op, client, key, number=0, count=1):
         """Returns the request once it has had its first response."""
-        request = self.send(op, client, key, number)
+        request = self.send(op, client, key, number, count)
         await request.responded.wait()
         return request
 
-    def send(self, op, client, key, number=0):
+    def send(self, op, client, key, number=0, count=1):
         request = Request()
         if self._reader.done():
             request.respond(*EXITED)
@@ -57,7 +71,7 @@ class Program:
         if not self._unsent:
             # A burst must reach the program in one piece, or its calls would not be in flight together.
             asyncio.get_running_loop().call_soon(self._flush)
-        self._unsent.append(f"{id_} {op} {client} {key} {number}\n")
+        self._unsent.append(f"{id_} {op} {client} {key} {number} {count}\n")
         return request
 
     def _flush(self):

@@ -22,6 +22,14 @@ class Finding:
     reason: str = ""
 
 
+def verdicts(violations, shortfalls, regressions, starved):
+    """The (verdict, reason) of one client. A lack of CPU excuses all but violations, and takes no pass away."""
+    found = [(OK, ""), *((FAILED, reason) for reason in violations)]
+    if starved:
+        return found + [(NOT_JUDGED, f"{reason}; but {starved}") for reason in shortfalls + regressions]
+    return found + [(FAILED, reason) for reason in shortfalls] + [(WORSE, reason) for reason in regressions]
+
+
 def table(findings):
     cells = {}
     for finding in findings:
@@ -62,5 +70,5 @@ def figures(column, deadline, observation, terms):
     took = sorted(call.took * 1000 for call in observation.calls)
     failed = Counter(int((call.start - terms.last_fault) // 1) for call in observation.calls if call.error)
     latencies = f"median {took[len(took) // 2]:.0f} ms, p90 {took[len(took) * 9 // 10]:.0f} ms, max {took[-1]:.0f} ms"
-    losses = f"failed {dict(sorted(failed.items()))}, {observation.overwritten} overwritten"
+    losses = f"failed {dict(sorted(failed.items()))}"
     return f"  {column:16} {deadline:3} s: {len(took)} calls, {latencies}, {losses}"

@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from cluster import GATEWAYS
+from cluster import GATEWAYS, SHELTERED
 from judge import DEFAULT_DEADLINE, SHORT_DEADLINE
 from processes import require, until
 from proxies import PATHS
@@ -14,6 +14,7 @@ from trial import CONTROL
 
 # It has a gateway, and leads a sheltered partition.
 VICTIM = 1
+LED_BY_OTHERS = tuple(partition for partition in SHELTERED if partition != VICTIM + 1)
 # Long enough to see that a client is still in trouble 5 s after the control has recovered.
 FAULT_SECONDS = 9
 # A client replaces its stream within 20 s.
@@ -187,6 +188,7 @@ async def killed(trial):
 @row(grace=2, outage=8)
 async def paused(trial):
     await trial.begin(gather_at=VICTIM)
+    trial.unaffected = LED_BY_OTHERS
     trial.cluster.pause(VICTIM)
     await observe_failover(trial, readiness=None, seconds=FAULT_SECONDS + 3)
     # It still has requests whose callers have gone elsewhere.
@@ -197,6 +199,7 @@ async def paused(trial):
 @row(grace=2, outage=8)
 async def power_cut(trial):
     await trial.begin(gather_at=VICTIM)
+    trial.unaffected = LED_BY_OTHERS
     await trial.cluster.cut_power(VICTIM)
     await observe_failover(trial, readiness=None, seconds=FAULT_SECONDS + 3)
 
@@ -229,7 +232,7 @@ async def distant(trial):
 
 @row(paths=("nginx", "haproxy"))
 async def few_streams(trial):
-    """Watches take all streams of a connection while the service is idle, and so has no shared stream."""
+    """Watches take all streams of a connection while the service is idle, and so may have no shared stream."""
     streams_max = 100
     await trial.begin(streams_max=streams_max)
     for service in trial.services.values():
@@ -267,7 +270,7 @@ async def caller_gives_up(trial):
     await trial.begin()
     trial.cluster.pause(3)
     callers = {}
-    for column in (CONTROL, *trial.columns):
+    for column in trial.columns:
         service = trial.services[column, DEFAULT_DEADLINE]
         callers[column] = asyncio.gather(*(service.give_up_and_rewrite(4, n, patience_ms=100) for n in range(keys)))
     await asyncio.sleep(0.3)

@@ -11,9 +11,6 @@ from judge import Call, Observation
 from processes import require, until
 
 LOCK_TTL_MS = 10_000
-# A client opens its stream at eight.
-QUIET_CALLS_MAX = 7
-QUIET_CLIENTS = 8
 # Time for a call to return after its deadline.
 OVERDUE_SECONDS = 5
 
@@ -23,7 +20,7 @@ class Load:
     # Each call is (operation, partition, bytes of its value).
     burst: tuple
     interval: float
-    # The bursts go to the service's clients in turn. Each must get one within a second, or it closes its stream.
+    # The bursts go to the service's clients in turn. Each must get one within a second, or it may close its stream.
     clients: int = 1
 
     @property
@@ -54,11 +51,9 @@ class Service:
 
     def __init__(self, program, cluster, name, deadline, load):
         self.deadline = deadline
-        self.clients = [f"{name}-{number}" for number in range(self._count_clients(load))]
+        self.clients = [f"{name}-{number}" for number in range(load.clients)]
         self.exposed_calls = []
         self.calls = []
-        # The longest that a burst has been behind its schedule.
-        self.lateness = 0
         self.is_paused = False
         self.violations = []
         self._program = program
@@ -67,11 +62,9 @@ class Service:
         self._load = load
         self._increments = Counter()
         self._watches = {}
+        self._lock = None
         self._rewritten = []
         self._in_flight = set()
-
-    def _count_clients(self, load):
-        return load.clients
 
     def _burst(self):
         return self._load.burst
@@ -94,6 +87,8 @@ class Service:
             await self._insist("put", client, itertools.repeat(value))
         for partition in SHELTERED + EXPOSED:
             await self._insist("put", self.clients[0], itertools.repeat(self._key(partition, "value")))
+
+    async def open_watches(self):
         for partition in SHELTERED:
             key = self._key(partition, "ledger")
             self._watches[key] = await self._insist("watch", self.clients[0], itertools.repeat(key))
@@ -117,7 +112,6 @@ class Service:
         for turn in itertools.count():
             due = first + turn * self._load.interval
             await asyncio.sleep(due - time.monotonic())
-            self.lateness = max(self.lateness, time.monotonic() - due)
             if self.is_paused:
                 continue
             for op, partition, size in self._burst():
@@ -139,7 +133,7 @@ class Service:
         if op == "increment":
             self._increments[key, outcome] += 1
         calls = self.exposed_calls if partition in EXPOSED else self.calls
-        calls.append(Call(began, time.monotonic() - began, error))
+        calls.append(Call(began, time.monotonic() - began, error, partition))
 
     async def finish_calls(self):
         await asyncio.gather(*self._in_flight)
@@ -179,33 +173,18 @@ class Service:
             changes = int(stored.get(key, 0))
             if watch.progress["change"] != changes:
                 violations.append(f"a watch delivered {watch.progress['change']} of {changes} changes {watch.message}")
+        if overwritten := sum(stored[key] == "abandoned" for key in self._rewritten):
+            violations.append(f"{overwritten} of {len(self._rewritten)} cancelled puts have replaced the next put")
         return Observation(
             calls=[call for call in self.calls if call.start >= since],
-            lost_lock=self._lock.outcome is not None,
-            overwritten=sum(stored[key] == "abandoned" for key in self._rewritten),
+            lost_lock=self._lock is not None and self._lock.outcome is not None,
             violations=violations,
         )
 
 
 class Control(Service):
-    """Spreads the same calls over quiet clients, which make single calls."""
-
-    def __init__(self, *arguments):
-        super().__init__(*arguments)
-        self._permits = asyncio.Queue()
-        for client in QUIET_CALLS_MAX * self.clients:
-            self._permits.put_nowait(client)
-
-    def _count_clients(self, _load):
-        return QUIET_CLIENTS
+    """Makes the judged calls through the control's program, which has no locks and no watches."""
 
     def _burst(self):
-        """Calls to sick partitions would only fill further quiet clients, and are not judged."""
+        """A call to a sick partition would send the control to the next gateway, and is not judged."""
         return self._load.judged
-
-    async def _ask(self, _turn, op, key, number):
-        client = await self._permits.get()
-        try:
-            return await self._program.ask(op, client, key, number)
-        finally:
-            self._permits.put_nowait(client)

@@ -3,7 +3,19 @@
 import unittest
 from dataclasses import replace
 
-from judge import DEFAULT_DEADLINE, SHORT_DEADLINE, Call, Observation, Terms, shortfalls, starvation
+from judge import (
+    DEFAULT_DEADLINE,
+    SHORT_DEADLINE,
+    Call,
+    Observation,
+    Terms,
+    control_failures,
+    own_failures,
+    shortfalls,
+    starvation,
+)
+from machine import Interval
+from report import FAILED, NOT_JUDGED, OK, WORSE, verdicts
 
 TERMS = Terms(calls_per_second=10, last_fault=2, grace=1, outage=3)
 
@@ -48,18 +60,42 @@ class Judging(unittest.TestCase):
         control = Observation([replace(call, error="cut off") if n % 3 == 0 else call for n, call in enumerate(HEALTHY.calls)])
         self.assert_finds([], failing(8, 10), control)
 
-    def test_a_lock_counts_if_the_control_keeps_its_own(self):
-        lost = replace(HEALTHY, lost_lock=True)
-        self.assert_finds([], lost, lost)
-        self.assert_finds(["lock"], lost, HEALTHY)
+    def test_a_lost_lock_always_counts(self):
+        self.assertEqual(own_failures(replace(HEALTHY, lost_lock=True), TERMS, SHORT_DEADLINE), ["lost its lock"])
 
-    def test_overwrites_count_beyond_the_controls(self):
-        overwritten = replace(HEALTHY, overwritten=8)
-        self.assert_finds([], overwritten, overwritten)
-        self.assert_finds(["overwrote"], overwritten, HEALTHY)
+    def test_a_silent_machine_may_hold_up_only_its_own_partition(self):
+        terms = replace(TERMS, unaffected=(1,))
+        prompt = Observation([Call(2, 0.7, partition=1), Call(2, 3, partition=2)])
+        self.assertEqual(own_failures(prompt, terms, DEFAULT_DEADLINE), [])
+        [found] = own_failures(Observation([Call(2, 2, partition=1)]), terms, DEFAULT_DEADLINE)
+        self.assertIn("silent machine", found)
 
-    def test_only_a_control_that_the_fault_does_not_explain_prevents_a_verdict(self):
-        self.assertIsNone(starvation(failing(2, 4), TERMS, lateness=0.1))
-        self.assertIn("failed", starvation(failing(2, 6), TERMS, lateness=0.1))
-        self.assertIn("median", starvation(calls(0, 20, took=0.3), TERMS, lateness=0.1))
-        self.assertIn("late", starvation(HEALTHY, TERMS, lateness=1))
+    def test_the_control_may_fail_only_what_the_fault_explains(self):
+        self.assertEqual(control_failures(failing(2, 4), TERMS, SHORT_DEADLINE), [])
+        for words, control, deadline in (
+            ("failed 4.00 s", failing(2, 6), SHORT_DEADLINE),
+            ("failed 0.10 s", failing(2, 2.1), DEFAULT_DEADLINE),
+            ("median", calls(0, 20, took=0.3), SHORT_DEADLINE),
+        ):
+            [found] = control_failures(control, TERMS, deadline)
+            self.assertIn(words, found)
+
+
+class Excusing(unittest.TestCase):
+    def test_a_run_that_fills_the_machine_by_itself_has_no_excuse(self):
+        self.assertIsNone(starvation([Interval(lateness=0.05, foreign_share=0.02, waiting_threads=8)]))
+
+    def test_other_programs_count_only_while_the_run_waits(self):
+        self.assertIsNone(starvation([Interval(0, 0.7, 0.1), Interval(0, 0, 3)]))
+        self.assertIn("70%", starvation([Interval(0, 0.7, 3)]))
+
+    def test_a_stalled_machine_is_an_excuse(self):
+        self.assertIn("late", starvation([Interval(lateness=1, foreign_share=0, waiting_threads=0)]))
+
+    def test_an_excuse_covers_no_violation_and_takes_no_pass_away(self):
+        def found(*arguments):
+            return [verdict for verdict, _ in verdicts(*arguments)]
+
+        self.assertEqual(found(["ledger"], ["slow"], ["slower"], None), [OK, FAILED, FAILED, WORSE])
+        self.assertEqual(found(["ledger"], ["slow"], [], "busy"), [OK, FAILED, NOT_JUDGED])
+        self.assertEqual(found([], [], [], "busy"), [OK])

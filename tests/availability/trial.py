@@ -18,14 +18,8 @@ CONTROL = "control"
 # Also lets a proxy forget the gateways that have refused it while the clients were gathered.
 CALM_SECONDS = 2
 WATCH_CATCH_UP_SECONDS = 15
-# After a proxy's error, a client makes single calls for 5 s, and that may happen several times while the load starts.
+# After a proxy's error, an earlier release's client makes single calls for 5 s, perhaps several times in a row.
 STREAMS_WAIT_SECONDS = 45
-# Only a lack of CPU delays a call so far beyond the short deadline.
-SWAMPED_SECONDS = 3
-
-
-class Swamped(Exception):
-    """The machine cannot carry the load. Retries then pile up, and the row would go on for minutes."""
 
 
 class Trial:
@@ -42,6 +36,8 @@ class Trial:
         self._cleanup = cleanup
         self._programs = []
         self._offers = []
+        # Partitions whose calls a silent machine may delay only until the client has left it.
+        self.unaffected = ()
 
     @property
     def busy(self):
@@ -66,30 +62,27 @@ class Trial:
         self._load = load
         await self._start_programs()
         await asyncio.gather(*(service.open(addresses) for service in self.services.values()))
+        await asyncio.gather(*(service.open_watches() for service in self.busy))
         self._cleanup.callback(self._stop_load)
         for place, service in enumerate(self.services.values()):
             self._offers.append(asyncio.create_task(service.offer(phase=place / len(self.services))))
-            # One program at a time, since each is slow at first and makes single calls. All at once, they would take
-            # more TLS handshakes of nginx than it can finish, and it closes the connection of each call that times out.
+            # One program at a time, since each is slow at first. All at once, their single calls would take more TLS
+            # handshakes of nginx than it can finish, and it closes the connection of each call that times out.
             if place % len(DEADLINES) == len(DEADLINES) - 1:
                 await asyncio.sleep(load.interval)
         await until("the busy clients to use streams", self._all_use_streams, STREAMS_WAIT_SECONDS)
         # Not sooner, so that a lost lock is never due to the programs' start.
-        await asyncio.gather(*(service.take_lock() for service in self.services.values()))
+        await asyncio.gather(*(service.take_lock() for service in self.busy))
         await set_firewall()
-        for service in self.services.values():
-            service.lateness = 0
-        self._began = time.monotonic()
+        self.began = time.monotonic()
         await asyncio.sleep(CALM_SECONDS)
         self.note_fault()
 
     async def _start_programs(self):
-        secrets = self.cluster.secrets
-        variables = {"EVENKEEL_CA": secrets / "ca.crt", "EVENKEEL_TOKEN_FILE": secrets / "app.token"}
-        variables["GORACE"] = "halt_on_error=1"
         for number, (column, command) in enumerate(self._commands.items()):
             program = Program()
-            await program.start(command, self.cluster.folder / f"{self._name}-{column}.log", variables, self._cleanup)
+            log = self.cluster.folder / f"{self._name}-{column}.log"
+            await program.start(command, log, self.cluster.secrets, self._cleanup)
             self._programs.append(program)
             kind = Control if column == CONTROL else Service
             for deadline in DEADLINES:
@@ -112,13 +105,6 @@ class Trial:
         await asyncio.gather(*(service.send_markers() for service in services))
         return await self.cluster.failed_preconditions() - before
 
-    async def raise_when_swamped(self):
-        while True:
-            await asyncio.sleep(1)
-            control = self.services.get((CONTROL, SHORT_DEADLINE))
-            if control and any(call.took > SWAMPED_SECONDS for call in control.calls):
-                raise Swamped(f"a call of the control with a deadline of {SHORT_DEADLINE} s took {SWAMPED_SECONDS} s")
-
     def note_fault(self):
         """Recovery counts from the last such moment. The end of `begin` is the first."""
         self.last_fault = time.monotonic()
@@ -133,7 +119,7 @@ class Trial:
     async def end(self, grace, outage):
         """Heals the cluster. Returns the terms of the verdict, and each service's observation."""
         self._stop_load()
-        terms = Terms(len(self._load.judged) / self._load.interval, self.last_fault, grace, outage)
+        terms = Terms(len(self._load.judged) / self._load.interval, self.last_fault, grace, outage, self.unaffected)
         await self.cluster.heal()
         for service in self.services.values():
             await service.finish_calls()
@@ -151,4 +137,4 @@ class Trial:
             await until("the watches", watches_have_caught_up, WATCH_CATCH_UP_SECONDS)
         for program in self._programs:
             program.require_running()
-        return terms, {place: service.observation(self._began, stored) for place, service in self.services.items()}
+        return terms, {place: service.observation(self.began, stored) for place, service in self.services.items()}

@@ -23,7 +23,7 @@ public final class Load {
     var clients = new HashMap<String, Client>();
     var lines = new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
     for (String line = lines.readLine(); line != null; line = lines.readLine()) {
-      String[] words = line.split(" ", 5);
+      String[] words = line.split(" ", 6);
       String id = words[0];
       String op = words[1];
       String key = words[3];
@@ -31,6 +31,10 @@ public final class Load {
       if (op.equals("connect")) {
         clients.put(words[2], Client.builder().gateways(key.split(",", -1)).timeout(Duration.ofMillis(number)).build());
         respond(id, "ok");
+        continue;
+      }
+      if (op.equals("puts")) {
+        puts(clients.get(words[2]), id, key, number, Integer.parseInt(words[5]));
         continue;
       }
       String success = op.equals("lock") ? "lost" : "ok";
@@ -53,6 +57,45 @@ public final class Load {
     };
   }
 
+  private static void puts(Client client, String id, String prefix, int size, int count) {
+    var value = Bytes.of(new byte[size]);
+    var tally = new Tally(id, count);
+    for (int index = 0; index < count; index++) {
+      var _ = client.putAsync(Bytes.of(prefix + index), value).whenComplete((result, error) -> tally.add(error));
+    }
+  }
+
+  /** Responds once all puts of a group have ended. */
+  private static final class Tally {
+    private final String id;
+    private final int count;
+    private int ok;
+    private int unknown;
+    private int failed;
+    private String example = "";
+
+    Tally(String id, int count) {
+      this.id = id;
+      this.count = count;
+    }
+
+    synchronized void add(Throwable error) {
+      if (error == null) {
+        ok++;
+      } else if (unwrap(error) instanceof OutcomeUnknownException) {
+        unknown++;
+      } else {
+        failed++;
+      }
+      if (error != null && example.isEmpty()) {
+        example = describe(error);
+      }
+      if (ok + unknown + failed == count) {
+        respond(id, "ended " + ok + " " + unknown + " " + failed + " " + example);
+      }
+    }
+  }
+
   private static CompletableFuture<Void> inThread(Runnable work) {
     return CompletableFuture.runAsync(work, task -> new Thread(task).start());
   }
@@ -73,8 +116,12 @@ public final class Load {
     }
   }
 
+  private static Throwable unwrap(Throwable error) {
+    return error instanceof CompletionException ? error.getCause() : error;
+  }
+
   private static String describe(Throwable error) {
-    Throwable cause = error instanceof CompletionException ? error.getCause() : error;
+    Throwable cause = unwrap(error);
     if (cause instanceof TimeoutException) {
       return "cancelled";
     }

@@ -8,7 +8,9 @@ import (
 	"fmt"
 	"log"
 	"os"
+	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	"evenkeel"
@@ -16,7 +18,7 @@ import (
 
 type request struct {
 	id, op, client, key string
-	number              int
+	number, count       int
 }
 
 func (r request) duration() time.Duration { return time.Duration(r.number) * time.Millisecond }
@@ -25,7 +27,7 @@ func main() {
 	clients := map[string]*evenkeel.Client{}
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
 		var r request
-		if _, err := fmt.Sscan(lines.Text(), &r.id, &r.op, &r.client, &r.key, &r.number); err != nil {
+		if _, err := fmt.Sscan(lines.Text(), &r.id, &r.op, &r.client, &r.key, &r.number, &r.count); err != nil {
 			log.Fatal(err)
 		}
 		if r.op == "connect" {
@@ -48,6 +50,8 @@ func perform(client *evenkeel.Client, r request) string {
 		_, err = client.Get(ctx, r.key)
 	case "put":
 		_, err = client.Put(ctx, r.key, make([]byte, r.number))
+	case "puts":
+		return puts(client, r)
 	case "increment":
 		_, err = client.Increment(ctx, r.key, 1)
 	case "abandon":
@@ -65,6 +69,35 @@ func perform(client *evenkeel.Client, r request) string {
 		log.Fatalf("there is no operation %s", r.op)
 	}
 	return outcome(err)
+}
+
+func puts(client *evenkeel.Client, r request) string {
+	var (
+		calls               sync.WaitGroup
+		mu                  sync.Mutex
+		ok, unknown, failed int
+		example             error
+	)
+	value := make([]byte, r.number)
+	for index := range r.count {
+		calls.Go(func() {
+			_, err := client.Put(context.Background(), r.key+strconv.Itoa(index), value)
+			mu.Lock()
+			defer mu.Unlock()
+			switch {
+			case err == nil:
+				ok++
+				return
+			case errors.Is(err, evenkeel.ErrOutcomeUnknown):
+				unknown++
+			default:
+				failed++
+			}
+			example = err
+		})
+	}
+	calls.Wait()
+	return fmt.Sprintf("ended %d %d %d %s", ok, unknown, failed, outcome(example))
 }
 
 func hold(ctx context.Context, client *evenkeel.Client, r request) string {

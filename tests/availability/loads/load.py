@@ -3,6 +3,8 @@
 import asyncio
 import os
 import sys
+import threading
+import time
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -19,16 +21,59 @@ def respond(request, outcome):
     os.write(sys.stdout.fileno(), f"{request} {outcome}\n".encode())
 
 
+def outcome_of(error):
+    return "unknown" if isinstance(error, evenkeel.OutcomeUnknown) else "failed"
+
+
 @contextmanager
 def reporting_errors(request):
     try:
         yield
     except evenkeel.EvenkeelError as error:
-        outcome = "unknown" if isinstance(error, evenkeel.OutcomeUnknown) else "failed"
-        respond(request, f"{outcome} {error!r}")
+        respond(request, f"{outcome_of(error)} {error!r}")
     except Exception:  # noqa: BLE001  # the runner reports the exit
         traceback.print_exc()
         os._exit(1)
+
+
+class Tally:
+    """Responds once all puts of a group have ended."""
+
+    def __init__(self, request, count):
+        self.request = request
+        self._count = count
+        self._outcomes = {"ok": 0, "unknown": 0, "failed": 0}
+        self._example = ""
+        self._lock = threading.Lock()
+
+    def add(self, error=None):
+        with self._lock:
+            self._outcomes[outcome_of(error) if error else "ok"] += 1
+            if error and not self._example:
+                self._example = repr(error)
+            if sum(self._outcomes.values()) == self._count:
+                respond(self.request, "ended {ok} {unknown} {failed} ".format_map(self._outcomes) + self._example)
+
+
+def put(client, key, value, tally, expiry):
+    """A call cannot begin without a thread. So one that has waited for a thread until its deadline is not made."""
+    with reporting_errors(tally.request):
+        try:
+            if time.monotonic() > expiry:
+                raise TimeoutError("no thread was free")
+            client.put(key, value)
+            tally.add()
+        except (evenkeel.EvenkeelError, TimeoutError) as error:
+            tally.add(error)
+
+
+async def put_async(client, key, value, tally):
+    with reporting_errors(tally.request):
+        try:
+            await client.put(key, value)
+            tally.add()
+        except evenkeel.EvenkeelError as error:
+            tally.add(error)
 
 
 def call(client, op, key, number):
@@ -82,16 +127,30 @@ async def main(is_async):
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
     threads = ThreadPoolExecutor(THREADS_MAX)
     clients = {}
+    timeouts = {}
     tasks = set()
+
+    def spawn(coroutine):
+        task = asyncio.create_task(coroutine)
+        tasks.add(task)
+        task.add_done_callback(tasks.remove)
+
     async for line in lines:
-        request, op, name, key, number = line.decode().split()
+        request, op, name, key, number, count = line.decode().split()
         if op == "connect":
-            clients[name] = (aio if is_async else evenkeel).Client(key.split(","), timeout=int(number) / 1000)
+            timeouts[name] = int(number) / 1000
+            clients[name] = (aio if is_async else evenkeel).Client(key.split(","), timeout=timeouts[name])
             respond(request, "ok")
+        elif op == "puts":
+            tally = Tally(request, int(count))
+            value = bytes(int(number))
+            for index in range(int(count)):
+                if is_async:
+                    spawn(put_async(clients[name], f"{key}{index}", value, tally))
+                else:
+                    threads.submit(put, clients[name], f"{key}{index}", value, tally, time.monotonic() + timeouts[name])
         elif is_async:
-            task = asyncio.create_task(perform_async(clients[name], request, op, key, int(number)))
-            tasks.add(task)
-            task.add_done_callback(tasks.remove)
+            spawn(perform_async(clients[name], request, op, key, int(number)))
         else:
             threads.submit(perform, clients[name], request, op, key, int(number))
     # Threads still wait for locks and watches.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use evenkeel_client::v1::Consistency;
 use evenkeel_client::{ChangeCursor, Client, ClientError, ClientTls, Options, Token};
+use tokio::task::JoinSet;
 
 fn main() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
@@ -14,7 +15,7 @@ fn main() {
     let mut clients = HashMap::new();
     for line in std::io::stdin().lines() {
         let words: Vec<String> = line.unwrap().split(' ').map(str::to_owned).collect();
-        let [id, op, name, key, number] = <[String; 5]>::try_from(words).unwrap();
+        let [id, op, name, key, number, count] = <[String; 6]>::try_from(words).unwrap();
         let number: u64 = number.parse().unwrap();
         if op == "connect" {
             clients.insert(name, connect(&key, Duration::from_millis(number)));
@@ -22,13 +23,15 @@ fn main() {
             continue;
         }
         let client = clients[&name].clone();
+        if op == "puts" {
+            let count = count.parse().unwrap();
+            runtime.spawn(async move { println!("{id} {}", puts(&client, &key, number, count).await) });
+            continue;
+        }
         runtime.spawn(async move {
             match Box::pin(perform(&client, &id, &op, key, number)).await {
                 Ok(outcome) => println!("{id} {outcome}"),
-                Err(error) => {
-                    let outcome = if error.outcome_is_unknown() { "unknown" } else { "failed" };
-                    println!("{id} {outcome} {}", error.to_string().replace('\n', " "));
-                }
+                Err(error) => println!("{id} {}", describe(&error)),
             }
         });
     }
@@ -43,6 +46,24 @@ fn connect(gateways: &str, call_timeout: Duration) -> Client {
         ..Options::new(gateways.split(','))
     };
     Client::new(options).unwrap()
+}
+
+fn describe(error: &ClientError) -> String {
+    let outcome = if error.outcome_is_unknown() { "unknown" } else { "failed" };
+    format!("{outcome} {}", error.to_string().replace('\n', " "))
+}
+
+async fn puts(client: &Client, prefix: &str, size: u64, count: usize) -> String {
+    let value = vec![0; usize::try_from(size).unwrap()];
+    let mut calls = JoinSet::new();
+    for index in 0..count {
+        let (client, key, value) = (client.clone(), format!("{prefix}{index}"), value.clone());
+        calls.spawn(async move { client.put(key, value, None).await.err() });
+    }
+    let errors: Vec<ClientError> = calls.join_all().await.into_iter().flatten().collect();
+    let unknown = errors.iter().filter(|error| error.outcome_is_unknown()).count();
+    let example = errors.first().map(describe).unwrap_or_default();
+    format!("ended {} {unknown} {} {example}", count - errors.len(), errors.len() - unknown)
 }
 
 async fn perform(

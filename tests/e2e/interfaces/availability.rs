@@ -29,10 +29,10 @@ fn the_judge_of_the_matrix_passes_its_tests() {
 /// These rows leave every gateway running, so chance plays little part in them.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, iproute2, nftables, haproxy, Go, Java 25, Maven 3.10, Python and PyPI"]
-async fn busy_clients_do_no_worse_than_quiet_ones() {
-    passes(matrix().arg("--build-only"));
+async fn clients_do_no_worse_than_single_calls() {
     let rows = ["--only", "slow_disk", "--only", "caller_gives_up"];
     let paths = ["--path", "direct", "--path", "haproxy"];
+    passes(matrix().arg("--build-only").args(rows));
     let _machine = whole_machine().await;
     passes(matrix().arg("--no-build").args(rows).args(paths));
 }
