@@ -7,8 +7,12 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 )
+
+// overdueReleasesMax bounds the releases that a client repeats for longer than its timeout.
+const overdueReleasesMax = 1024
 
 // A holding is something that the cluster keeps for this client: a session's records, or a membership.
 type holding struct {
@@ -24,6 +28,8 @@ type holdings struct {
 	mu      sync.Mutex
 	all     map[*holding]struct{}
 	closing bool
+	// overdue counts the releases that have outlasted the client's timeout.
+	overdue atomic.Int32
 }
 
 func (hs *holdings) add(h *holding) error {
@@ -44,24 +50,67 @@ func (hs *holdings) finish(h *holding, err error) {
 	close(h.done)
 }
 
+// releaseAll also waits for the releases that begin meanwhile.
 func (hs *holdings) releaseAll(ctx context.Context) error {
-	hs.mu.Lock()
-	hs.closing = true
-	all := slices.Collect(maps.Keys(hs.all))
-	hs.mu.Unlock()
-	for _, h := range all {
-		h.release()
-	}
 	var errs []error
-	for _, h := range all {
-		select {
-		case <-h.done:
-			errs = append(errs, h.err)
-		case <-ctx.Done():
-			return fmt.Errorf("%w: not everything was released in time, and the rest expires: %w", ErrOutcomeUnknown, ctx.Err())
+	for {
+		hs.mu.Lock()
+		hs.closing = true
+		all := slices.Collect(maps.Keys(hs.all))
+		hs.mu.Unlock()
+		if len(all) == 0 {
+			return errors.Join(errs...)
+		}
+		for _, h := range all {
+			h.release()
+		}
+		for _, h := range all {
+			select {
+			case <-h.done:
+				errs = append(errs, h.err)
+			case <-ctx.Done():
+				return fmt.Errorf("%w: not everything was released in time, and the rest expires: %w", ErrOutcomeUnknown, ctx.Err())
+			}
 		}
 	}
-	return errors.Join(errs...)
+}
+
+// persist repeats a step of a release until the cluster has answered it, or the client has closed. Time is no reason
+// to give up, because no TTL runs in an outage.
+func (c *cluster) persist(step func(context.Context) error) error {
+	err := c.within(c.timeout, step)
+	if !isTransient(err) {
+		return err
+	}
+	defer c.holdings.overdue.Add(-1)
+	if c.holdings.overdue.Add(1) > overdueReleasesMax {
+		c.log.Warn("evenkeel: too many releases are waiting for the cluster, so one is left to expire", "error", err)
+		return err
+	}
+	for failures := 1; isTransient(err) && c.sleep(c.ctx, backoff(failures)); failures++ {
+		err = c.within(c.timeout, step)
+	}
+	return err
+}
+
+// within runs a step in the background's context, with a timeout.
+func (c *cluster) within(timeout time.Duration, step func(context.Context) error) error {
+	ctx, cancel := context.WithTimeout(c.ctx, timeout)
+	defer cancel()
+	return step(ctx)
+}
+
+// releaseInBackground runs a release that outlives its handle. Closing the client waits for it as for any holding.
+func (c *cluster) releaseInBackground(release func()) (done <-chan struct{}) {
+	h := &holding{release: func() {}, done: make(chan struct{})}
+	c.holdings.mu.Lock()
+	c.holdings.all[h] = struct{}{}
+	c.holdings.mu.Unlock()
+	c.spawn(func() {
+		release()
+		c.holdings.finish(h, nil)
+	})
+	return h.done
 }
 
 // releaseTimeout bounds a wait for releases. All such waits share the client's timeout until a call succeeds, so a

@@ -3,6 +3,8 @@ package evenkeel
 import (
 	"context"
 	"errors"
+	"log/slog"
+	"sync"
 	"testing"
 	"time"
 )
@@ -30,5 +32,38 @@ func TestReleasesShareOneTimeoutUntilACallSucceeds(t *testing.T) {
 	}
 	if err := c.retry(t.Context(), new(call), c.gateways, func(attempt) *failure { return nil }); err != nil || c.releaseWaits.Load() != 0 {
 		t.Errorf("a success has not restored the timeout: %v", err)
+	}
+}
+
+func TestOverdueReleasesAreBoundedAndEndWithTheClient(t *testing.T) {
+	client, err := New(WithLogger(slog.New(slog.DiscardHandler)))
+	if err != nil {
+		t.Fatal(err)
+	}
+	var releases, repeating sync.WaitGroup
+	repeating.Add(overdueReleasesMax)
+	for range overdueReleasesMax {
+		releases.Go(func() {
+			isFirst := true
+			client.cluster.persist(func(context.Context) error {
+				if !isFirst {
+					repeating.Done()
+					<-client.cluster.ctx.Done()
+				}
+				isFirst = false
+				return ErrUnavailable
+			})
+		})
+	}
+	repeating.Wait()
+	calls := 0
+	err = client.cluster.persist(func(context.Context) error { calls++; return ErrUnavailable })
+	if !errors.Is(err, ErrUnavailable) || calls != 1 {
+		t.Errorf("a release beyond the limit was tried %d times: %v", calls, err)
+	}
+	client.Close()
+	releases.Wait()
+	if left := client.cluster.holdings.overdue.Load(); left != 0 {
+		t.Errorf("%d releases still count", left)
 	}
 }

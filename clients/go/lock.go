@@ -43,9 +43,16 @@ func (c *Client) lock(ctx context.Context, name string, wait bool, o *options) (
 				}
 				return nil
 			},
-			// Otherwise the member would join again, and hold a lock that nobody uses.
-			Unload: func(context.Context, *Grant) { lock.member.holding.release() },
-			Keep:   func(*Grant) bool { return true },
+			Unload: func(untilExpiry context.Context, _ *Grant) {
+				// The holder of a lost lock may still be stopping.
+				select {
+				case <-lock.member.staying.Done():
+				case <-untilExpiry.Done():
+				}
+				// Otherwise the member would join again, and hold a lock that nobody uses.
+				lock.member.holding.release()
+			},
+			Keep: func(*Grant) bool { return true },
 		}, o)
 		if err != nil {
 			return nil, nil, err

@@ -151,7 +151,7 @@ func (m *Member) start(ctx context.Context) error {
 		err = ErrClosed
 	}
 	m.cluster.spawn(func() {
-		ms.abandonJoin()
+		ms.withdraw()
 		m.finish(nil)
 	})
 	return err
@@ -177,9 +177,15 @@ func (m *Member) run(ms *membership) error {
 		}
 		// It joins again even if a callback hangs.
 		ctx, cancel := context.WithTimeout(m.cluster.ctx, m.ttl)
-		if m.awaitUnloaded(ctx) && isGone {
-			// The shards of an evicted member then pass on before its TTL is over.
-			ms.withdraw(m.ttl / 3)
+		if m.awaitUnloaded(ctx) && err != nil {
+			withdrawn := m.cluster.releaseInBackground(ms.withdraw)
+			// The shards of an evicted member are meant for the others, so they pass on before it joins again.
+			if isGone {
+				select {
+				case <-withdrawn:
+				case <-time.After(m.ttl / 3):
+				}
+			}
 		}
 		cancel()
 		if m.staying.Err() != nil {
@@ -214,7 +220,7 @@ func (m *Member) rejoin() (*membership, error) {
 		}
 	}
 	if ms != nil {
-		ms.abandonJoin()
+		m.cluster.releaseInBackground(ms.withdraw)
 	}
 	return nil, nil
 }

@@ -69,28 +69,29 @@ func (ms *membership) join(ctx context.Context) error {
 	return nil
 }
 
-// abandonJoin follows a join without a response. It may have been applied, and would hold shards until it expires.
-func (ms *membership) abandonJoin() {
-	if ms.sent != 0 {
-		ms.withdraw(ms.member.ttl)
+// withdraw ends the membership in the cluster, where it would keep its shards until it expires. Nothing may be loaded.
+// A join without a response needs it too, since that may have been applied.
+func (ms *membership) withdraw() {
+	if ms.sent == 0 {
+		return
 	}
-}
-
-// withdraw releases whatever the pool has granted. Nothing may be loaded.
-func (ms *membership) withdraw(timeout time.Duration) {
-	ctx, cancel := context.WithTimeout(ms.member.cluster.ctx, timeout)
-	defer cancel()
+	c := ms.member.cluster
 	request := &v1.HeartbeatRequest{Pool: ms.member.request.Pool, MemberId: ms.id, Leaving: true}
 	ms.member.mu.Lock()
 	request.Released = messagesOf(ms.assigned)
 	ms.member.mu.Unlock()
-	for {
-		assignment := new(v1.Assignment)
-		err := ms.member.cluster.invoke(ctx, &call{method: v1.Pools_Heartbeat_FullMethodName, isRenewal: true}, request, assignment)
-		if request.Released = append(assignment.Keep, assignment.Unload...); err != nil || len(request.Released) == 0 {
-			return
+	// After a refusal the membership is gone, or expires.
+	_ = c.persist(func(ctx context.Context) error {
+		for {
+			assignment := new(v1.Assignment)
+			if err := c.invoke(ctx, &call{method: v1.Pools_Heartbeat_FullMethodName, isRenewal: true}, request, assignment); err != nil {
+				return err
+			}
+			if request.Released = append(assignment.Keep, assignment.Unload...); len(request.Released) == 0 {
+				return nil
+			}
 		}
-	}
+	})
 }
 
 func (ms *membership) renew(sent instant) {

@@ -96,6 +96,9 @@ func TestWaitersOutlastARestore(t *testing.T) {
 	backups := evenkeelv3.NewBackupsClient(conn)
 	until(t, "the holder's eviction", func() bool {
 		begun, err := backups.BeginRestore(authorized, &evenkeelv3.BeginRestoreRequest{RestoreId: 1})
+		if holder.Context().Err() != nil {
+			ok(t, holder.Unlock(ctx))
+		}
 		return err == nil && begun.OwnedShards == 0
 	})
 	is(t, context.Cause(holder.Context()), evenkeel.ErrLost)

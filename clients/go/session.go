@@ -42,8 +42,6 @@ type sessionRecord struct {
 type sessionPut struct {
 	*batch
 	done chan struct{}
-	// inDoubtSince is set once its caller has abandoned it. Session.mu guards it.
-	inDoubtSince instant
 }
 
 // NewSession returns a session without records. It makes no call.
@@ -102,7 +100,7 @@ func (s *Session) Delete(ctx context.Context, key string) error {
 	}
 	err := s.inOneCall(ctx, releasing, []*sessionRecord{record}, func([]*sessionRecord, map[*sessionRecord]bool, instant) {})
 	if err != nil && (isTransient(err) || ctx.Err() != nil) {
-		s.store.cluster.spawn(func() { s.release([]*sessionRecord{record}) })
+		s.store.cluster.releaseInBackground(func() { s.release([]*sessionRecord{record}) })
 		return fmt.Errorf("%w: the delete of %q goes on in the background: %w", ErrOutcomeUnknown, key, contextErr(ctx, err))
 	}
 	return err
@@ -141,19 +139,22 @@ func (s *Session) put(ctx context.Context, op Op) (Result, error) {
 
 	results, err := put.send(ctx)
 	if err != nil && put.doubt.since != 0 {
-		s.mu.Lock()
-		put.inDoubtSince = put.doubt.since
-		s.lease.endBy(put.inDoubtSince.add(s.ttl))
-		s.mu.Unlock()
 		s.store.cluster.spawn(func() { s.settle(put) })
 		return Result{}, err
 	}
-	s.endPut(put, results)
+	isLate := s.isDue(put.doubt.since)
+	s.endPut(ctx, put, results)
 	if err != nil {
 		return Result{}, err
 	}
+	if isLate && s.lease.Err() != nil {
+		return Result{}, fmt.Errorf("%w: the put of %q was applied, but the session has ended meanwhile: open another", ErrOutcomeUnknown, op.key)
+	}
 	return results[0], nil
 }
+
+// isDue reports whether a record needs a renewal that was written or renewed then.
+func (s *Session) isDue(renewed instant) bool { return renewed.add(s.ttl/3).left() <= 0 }
 
 func (s *Session) admit(key string) error {
 	switch {
@@ -167,22 +168,48 @@ func (s *Session) admit(key string) error {
 	return s.store.checkHeld()
 }
 
-// settle repeats a put until it has an outcome, or its record would have expired.
+// settle repeats a put until it has an outcome. An attempt at a lock replaces no record, so it is repeated like a
+// release. Any other put could replace a newer record, and is given up within a TTL of the session's end.
 func (s *Session) settle(put *sessionPut) {
-	ctx, cancel := context.WithTimeout(s.store.cluster.ctx, s.ttl)
-	defer cancel()
-	results, err := put.send(ctx)
-	if err != nil && put.doubt.since != 0 {
-		s.lease.cancel(ErrLost)
+	c := s.store.cluster
+	var results []Result
+	send := func(ctx context.Context) (err error) {
+		results, err = put.send(ctx)
+		return err
 	}
-	s.endPut(put, results)
+	if takesLock(put.ops) {
+		// Without an outcome, the lock expires.
+		_ = c.persist(send)
+	} else {
+		for isTransient(c.within(s.ttl, send)) && c.sleep(s.lease, backoff(6)) {
+		}
+	}
+	s.endPut(s.lease, put, results)
+}
+
+// confirm returns the time from which a put's record is certain to live for a TTL. Any attempt in doubt may have
+// written it, so after a slow put only a renewal can tell that it has time left.
+func (s *Session) confirm(ctx context.Context, record *sessionRecord) instant {
+	since := record.renewed
+	if s.isDue(since) && s.lease.Err() == nil {
+		// If it fails, the time of the put stands.
+		_ = s.inOneCall(ctx, renewing, []*sessionRecord{record}, func(_ []*sessionRecord, changed map[*sessionRecord]bool, sent instant) {
+			if !changed[record] {
+				since = sent
+			}
+		})
+	}
+	return since
 }
 
 // endPut takes no results for a put that has failed.
-func (s *Session) endPut(put *sessionPut, results []Result) {
+func (s *Session) endPut(ctx context.Context, put *sessionPut, results []Result) {
+	key, sent := put.ops[0].key, put.doubt.since
+	if len(results) > 0 {
+		sent = s.confirm(ctx, &sessionRecord{key, results[0].Revision, sent})
+	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	key, sent := put.ops[0].key, put.doubt.since
 	if len(results) > 0 {
 		if earlier := s.records[key]; earlier != nil {
 			// The earlier revision was still there when it was last renewed.
@@ -191,7 +218,7 @@ func (s *Session) endPut(put *sessionPut, results []Result) {
 		s.records[key] = &sessionRecord{key, results[0].Revision, sent}
 		s.lease.endBy(sent.add(s.ttl))
 	}
-	if sent != 0 && sent.add(s.ttl/10).left() < 0 || put.inDoubtSince != 0 {
+	if sent != 0 && sent.add(s.ttl/10).left() < 0 {
 		notify(s.wake)
 	}
 	delete(s.puts, key)
@@ -201,13 +228,24 @@ func (s *Session) endPut(put *sessionPut, results []Result) {
 
 func (s *Session) run() {
 	s.keepAlive()
-	// The holder of a lost lock may still be stopping, so only Close deletes the records.
+	// The holder of a lost session may still be stopping, so its records stay for as long as they were certain to.
 	select {
 	case <-s.closed:
 	case <-s.store.cluster.ctx.Done():
-	case <-time.After(s.ttl):
+	case <-time.After(s.lastExpiry().left()):
 	}
 	s.store.cluster.holdings.finish(&s.holding, s.cleanUp())
+}
+
+// lastExpiry returns the time from which all records may have expired.
+func (s *Session) lastExpiry() instant {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	last := now()
+	for _, record := range s.records {
+		last = max(last, record.renewed.add(s.ttl))
+	}
+	return last
 }
 
 func (s *Session) keepAlive() {
@@ -258,11 +296,6 @@ func (s *Session) review() (records []*sessionRecord, oldest instant) {
 		records = append(records, record)
 		oldest, end = min(oldest, record.renewed), min(end, record.renewed.add(s.ttl))
 	}
-	for _, put := range s.puts {
-		if put.inDoubtSince != 0 {
-			end = min(end, put.inDoubtSince.add(s.ttl))
-		}
-	}
 	s.lease.endAt(end)
 	return records, oldest
 }
@@ -294,9 +327,8 @@ func (s *Session) cleanUp() (err error) {
 	}
 }
 
-// release tries for as long as the records would live.
 func (s *Session) release(records []*sessionRecord) error {
-	ctx, cancel := context.WithTimeout(s.store.cluster.ctx, s.ttl)
-	defer cancel()
-	return s.apply(ctx, releasing, records, func([]*sessionRecord, map[*sessionRecord]bool, instant) {})
+	return s.store.cluster.persist(func(ctx context.Context) error {
+		return s.apply(ctx, releasing, records, func([]*sessionRecord, map[*sessionRecord]bool, instant) {})
+	})
 }
