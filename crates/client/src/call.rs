@@ -11,6 +11,7 @@ use evenkeel_protocol::v1::{RequestId, TopologyRequest, TopologyResponse};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::watch;
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::{Code, Request, Response, Status};
@@ -23,6 +24,7 @@ use crate::error::{
 use crate::gateways::{Gateways, Route};
 use crate::lanes::{LANES_MAX, LaneGuard, Lanes};
 use crate::options::Options;
+use crate::releases::Releases;
 use crate::rpc::{AfterTimeout, AttemptContext, cluster, new_request};
 use crate::shared_stream::REQUEST_BYTES_MAX;
 
@@ -54,6 +56,7 @@ pub(crate) struct Core {
     pub(crate) last_limit: Arc<Mutex<Option<(Instant, String)>>>,
     /// Its receivers are the [`Cleanup`]s.
     pub(crate) cleanups: watch::Sender<()>,
+    pub(crate) releases: Releases,
 }
 
 impl Core {
@@ -71,6 +74,23 @@ impl Core {
             expected_silence: Duration::ZERO,
             last_limit: Arc::default(),
             cleanups: watch::Sender::new(()),
+            releases: Releases::new(),
+        })
+    }
+
+    /// Repeats `release` as [`Releases::persist`] does. It must hold no handle of the client, which would stay open.
+    pub(crate) fn release_in_background<F>(
+        &self,
+        release: impl Fn(Arc<Self>) -> F + Send + Sync + 'static,
+    ) -> JoinHandle<()>
+    where
+        F: Future<Output = Result<(), ClientError>> + Send + 'static,
+    {
+        let core = Arc::new(Self { releases: self.releases.detached(), ..self.clone() });
+        let cleanup = self.cleanups.subscribe();
+        tokio::spawn(async move {
+            let _cleanup = cleanup;
+            core.releases.persist(|| release(Arc::clone(&core))).await;
         })
     }
 

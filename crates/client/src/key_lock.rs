@@ -14,7 +14,7 @@ use crate::client::Client;
 use crate::error::ClientError;
 use crate::operation::{Operation, millis};
 use crate::session::Session;
-use crate::waits::bounded;
+use crate::waits::{Obstacle, bounded};
 
 /// A waiter tries again after this long, even if it has seen no change.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
@@ -65,7 +65,9 @@ impl Client {
         ttl: Duration,
         wait: Duration,
     ) -> Result<Option<KeyLock>, ClientError> {
-        bounded(wait, &self.core, Box::pin(self.acquire_key(key.into(), value.into(), ttl, wait))).await
+        let obstacle = Obstacle::default();
+        let acquire = Box::pin(self.acquire_key(key.into(), value.into(), ttl, wait, &obstacle));
+        bounded(wait, &self.core, &obstacle, acquire).await
     }
 
     /// A client whose writes are refused with the reason `FENCED` once this key lock has passed on. Their keys must
@@ -93,6 +95,7 @@ impl Client {
         value: Bytes,
         ttl: Duration,
         wait: Duration,
+        obstacle: &Obstacle,
     ) -> Result<Option<KeyLock>, ClientError> {
         let lock = BatchLock { key: key.clone(), value, ttl_ms: millis(Some(ttl)).unwrap_or_default() };
         let (began, attempt) = (Instant::now(), BatchOperation { operation: Some(Kind::Lock(lock)) });
@@ -105,10 +108,11 @@ impl Client {
                 }
                 _ => None,
             };
+            obstacle.set(outage.as_ref().map(ToString::to_string));
             if let Some(kept) = session.settled(&key).await {
                 // A response so late leaves no time to renew.
                 if session.lease_left() < ttl / 3 {
-                    // If that fails, the lock expires.
+                    // If that fails, it goes on in the background.
                     let _ = session.close().await;
                     continue;
                 }

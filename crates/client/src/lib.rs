@@ -49,6 +49,7 @@ mod pipeline;
 mod pools;
 mod records_v2;
 mod records_v3;
+mod releases;
 mod renewals;
 mod request_stream;
 mod resumption;

@@ -9,6 +9,7 @@ use futures::{StreamExt, stream};
 use crate::call::Core;
 use crate::connection::Link;
 use crate::error::ClientError;
+use crate::releases::is_unanswered;
 use crate::rpc::records_v3;
 use crate::scope::Scope;
 
@@ -42,6 +43,22 @@ pub(crate) async fn send(
         calls.entry(bytes / CALL_BYTES_MAX).or_default().push(record);
     }
     all(calls.into_values().map(|records| call(core, action, records)).collect()).await
+}
+
+/// Deletes the records. If the cluster does not answer, that goes on in the background.
+pub(crate) async fn release(core: &Core, records: Vec<Held>) -> Result<(), ClientError> {
+    let released = send(core, Action::Release, records.clone()).await.map(drop);
+    if is_unanswered(&released) {
+        release_in_background(core, records);
+    }
+    released
+}
+
+pub(crate) fn release_in_background(core: &Core, records: Vec<Held>) {
+    core.release_in_background(move |core| {
+        let records = records.clone();
+        async move { send(&core, Action::Release, records).await.map(drop) }
+    });
 }
 
 async fn call(core: &Core, action: Action<'_>, records: Vec<Held>) -> Result<Vec<Held>, ClientError> {

@@ -67,6 +67,11 @@ impl Scope {
         self
     }
 
+    /// For a write in doubt, which needs the same fence and checks, and must not keep the leases' client open.
+    pub(crate) fn without_leases(&self) -> Self {
+        Self { lease: None, sessions: Vec::new(), ..self.clone() }
+    }
+
     /// Refuses a new write through a lock that has ended. A write in doubt must still be repeated.
     pub(crate) fn check_lease(&self, call: &'static str) -> Result<(), ClientError> {
         if self.sessions.iter().any(|session| session.has_ended()) {

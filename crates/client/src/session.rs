@@ -5,6 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -65,8 +67,8 @@ struct Shared {
     records: Mutex<BTreeMap<Bytes, Kept>>,
     /// The keys with a write in flight. Their renewals may fail, since their revisions are about to change.
     writing: watch::Sender<BTreeSet<Bytes>>,
-    /// Its receiver belongs to the renewing task, which drops it once the session has closed.
-    kept: watch::Sender<()>,
+    /// Whether the session has closed and released its records. It changes only while `records` is locked.
+    is_released: AtomicBool,
     lost: watch::Sender<bool>,
 }
 
@@ -100,21 +102,26 @@ impl Client {
     /// Opens a session, whose records expire `ttl` after this process has died. Must be called inside a tokio runtime.
     #[must_use]
     pub fn session(&self, ttl: Duration) -> Session {
-        let ((kept, keeping), (closed, mut closing)) = (watch::channel(()), oneshot::channel());
+        let (closed, mut closing) = oneshot::channel();
         let shared = Arc::new(Shared {
             client: self.clone(),
             ttl,
             records: Mutex::default(),
             writing: watch::Sender::new(BTreeSet::new()),
-            kept,
+            is_released: AtomicBool::new(false),
             lost: watch::Sender::new(false),
         });
         let session = Arc::clone(&shared);
         let keeper = tokio::spawn(async move {
-            let _keeping = keeping;
+            let lapse = async {
+                session.keep_alive().await;
+                // The holder of a lost session may still be stopping, so its records stay for as long as they were
+                // certain to.
+                lease_clock::sleep_until(session.last_expiry()).await;
+                renewals::release_in_background(&session.client.core, session.held());
+            };
             let _cleanup = tokio::select! {
-                // The holder of a lost session may still be at work.
-                () = session.keep_alive() => closing.await,
+                () = lapse => closing.await,
                 cleanup = &mut closing => cleanup,
             };
             session.release_all().await
@@ -181,16 +188,14 @@ impl Session {
     /// Deletes one of the session's records.
     ///
     /// # Errors
-    /// As [`Client::write`]. The record then expires.
+    /// As [`Client::write`]. If the cluster has not answered, the delete goes on in the background.
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<(), ClientError> {
         let (key, core) = (Bytes::copy_from_slice(key.as_ref()), &self.shared.client.core);
         let turn = self.shared.turn("delete", key, core.deadline()).await?;
         let Some(kept) = self.shared.records.lock().remove(&turn.key) else { return Ok(()) };
         let deleted = tokio::spawn(async move {
             let turn = turn;
-            renewals::send(&turn.shared.client.core, Action::Release, vec![kept.held(&turn.key)])
-                .await
-                .map(drop)
+            renewals::release(&turn.shared.client.core, vec![kept.held(&turn.key)]).await
         });
         deleted
             .await
@@ -211,7 +216,7 @@ impl Session {
     /// Deletes the records that nobody else has changed. That goes on even if this call is cancelled.
     ///
     /// # Errors
-    /// As [`Client::write`]. The records then expire.
+    /// As [`Client::write`]. If the cluster has not answered, that goes on for as long as the client has a handle.
     pub async fn close(self) -> Result<(), ClientError> {
         drop(self.open);
         let timeout = self.shared.client.core.options.call_timeout;
@@ -220,7 +225,7 @@ impl Session {
 }
 
 impl Turn {
-    /// Reports the outcome by the deadline. If it is unknown then, goes on for as long as the session does.
+    /// Reports the outcome by the deadline. If it is unknown then, repeats the write until it has one.
     async fn write(
         self,
         lane: LaneGuard,
@@ -229,36 +234,74 @@ impl Turn {
         report: oneshot::Sender<Result<v3::WriteResponse, ClientError>>,
     ) {
         let (Client { core, scope, .. }, sent) = (&self.shared.client, lease_clock::now());
-        let send =
-            |deadline| scope.write_as(core, "write", lane.request_id(), deadline, vec![operation.clone()]);
-        let outcome = send(deadline).await;
-        if let Ok(written) = &outcome {
-            self.keep(written, sent).await;
-        }
+        let mut outcome =
+            scope.write_as(core, "write", lane.request_id(), deadline, vec![operation.clone()]).await;
         let is_unknown = outcome.as_ref().is_err_and(ClientError::outcome_is_unknown);
+        if let Ok(written) = &outcome {
+            let is_late = self.shared.is_due(sent);
+            self.keep(written, sent, deadline).await;
+            if is_late && self.shared.has_ended() {
+                let last = "it was applied, but the session has ended meanwhile; open another".to_owned();
+                let timeout = core.options.call_timeout;
+                outcome = Err(ClientError::DeadlineExceeded {
+                    call: "put",
+                    timeout,
+                    attempts: 1,
+                    in_doubt: true,
+                    last,
+                });
+            }
+        }
         // The caller may have stopped waiting for it.
         let _ = report.send(outcome);
-        while is_unknown && !self.shared.kept.is_closed() {
-            match send(core.deadline()).await {
-                Ok(written) => return self.keep(&written, sent).await,
+        if is_unknown {
+            self.settle(lane, operation, sent).await;
+        }
+    }
+
+    /// An attempt at a lock replaces no record, so it outlasts its session as a release does. Any other put could
+    /// replace a newer record, and is given up within a TTL of the session's end.
+    async fn settle(&self, mut lane: LaneGuard, operation: v3::BatchOperation, sent: Duration) {
+        let (Client { core, scope, .. }, id) = (&self.shared.client, lane.request_id());
+        let (is_lock, began) = (matches!(operation.operation, Some(Kind::Lock(_))), Instant::now());
+        while !self.shared.has_ended() || !is_lock && began.elapsed() < self.shared.ttl {
+            match scope.write_as(core, "write", id, core.deadline(), vec![operation.clone()]).await {
+                Ok(written) => return self.keep(&written, sent, core.deadline()).await,
                 Err(error) if error.may_pass() || error.is_about_credentials() => sleep(RETRY_PAUSE).await,
                 Err(_) => return,
             }
         }
+        if !is_lock {
+            return;
+        }
+        // The attempt keeps its client id, and the lane goes on with another.
+        lane.refresh();
+        let (scope, key) = (scope.without_leases(), self.key.clone());
+        core.release_in_background(move |core| {
+            let (scope, key, operations) = (scope.clone(), key.clone(), vec![operation.clone()]);
+            async move {
+                let written = scope.write_as(&core, "write", id, core.deadline(), operations).await?;
+                let held = Held { key, revision: written.revision };
+                renewals::send(&core, Action::Release, vec![held]).await.map(drop)
+            }
+        });
     }
 
-    async fn keep(&self, written: &v3::WriteResponse, sent: Duration) {
+    async fn keep(&self, written: &v3::WriteResponse, sent: Duration, deadline: Instant) {
         let (revision, token) = (written.revision.unwrap_or_default(), written.token);
         let mut kept = Kept { revision, token, renewed: sent };
         // Any attempt may have applied it. After a slow write, only a renewal shows that the record has not expired.
-        let now = lease_clock::now();
-        if now.saturating_sub(sent) > self.shared.ttl / 3 {
-            let lost = self.shared.send_renewal(vec![kept.held(&self.key)]).await;
-            if lost.is_ok_and(|lost| lost.is_empty()) {
+        if self.shared.is_due(sent) && !self.shared.has_ended() {
+            let now = lease_clock::now();
+            let lost = timeout_at(deadline, self.shared.send_renewal(vec![kept.held(&self.key)])).await;
+            if matches!(lost, Ok(Ok(lost)) if lost.is_empty()) {
                 kept.renewed = now;
             }
         }
         let mut records = self.shared.records.lock();
+        if self.shared.is_released.load(Relaxed) {
+            return renewals::release_in_background(&self.shared.client.core, vec![kept.held(&self.key)]);
+        }
         // A renewal of the earlier revision came before this write.
         kept.renewed =
             records.get(&self.key).map_or(kept.renewed, |earlier| earlier.renewed.max(kept.renewed));
@@ -324,6 +367,17 @@ impl Shared {
         }
     }
 
+    /// The time from which all records may have expired.
+    fn last_expiry(&self) -> Duration {
+        let newest = self.records.lock().values().map(|kept| kept.renewed).max();
+        newest.map_or(Duration::ZERO, |renewed| renewed.saturating_add(self.ttl))
+    }
+
+    /// Whether a record needs a renewal that was written or renewed then.
+    fn is_due(&self, renewed: Duration) -> bool {
+        lease_clock::now().saturating_sub(renewed) > self.ttl / 3
+    }
+
     fn held(&self) -> Vec<Held> {
         self.records.lock().iter().map(|(key, kept)| kept.held(key)).collect()
     }
@@ -356,7 +410,11 @@ impl Shared {
     async fn release_all(&self) -> Result<(), ClientError> {
         let (core, mut writing) = (&self.client.core, self.writing.subscribe());
         let is_settled = timeout_at(core.deadline(), writing.wait_for(BTreeSet::is_empty)).await.is_ok();
-        renewals::send(core, Action::Release, self.held()).await?;
+        {
+            let _records = self.records.lock();
+            self.is_released.store(true, Relaxed);
+        }
+        renewals::release(core, self.held()).await?;
         if is_settled {
             return Ok(());
         }

@@ -15,7 +15,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, Fuse};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, oneshot};
-use tokio::task::JoinSet;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 use tonic::metadata::MetadataValue;
@@ -23,6 +23,7 @@ use tonic::metadata::MetadataValue;
 use super::fenced::FencedClient;
 use super::membership::{Action, Heartbeat, Membership, Unload};
 use super::shared::{Shared, State};
+use super::withdrawal::withdraw;
 use crate::call::Core;
 use crate::client::Client;
 use crate::connection::Link;
@@ -50,6 +51,19 @@ pub(super) struct Callbacks {
     pub(super) load_permits: Semaphore,
 }
 
+/// A first join that has failed.
+pub(super) struct NotJoined {
+    pub(super) error: ClientError,
+    /// Takes the join back, if it may have been applied.
+    pub(super) withdrawal: Option<JoinHandle<()>>,
+}
+
+impl From<ClientError> for NotJoined {
+    fn from(error: ClientError) -> Self {
+        Self { error, withdrawal: None }
+    }
+}
+
 /// A callback that has returned.
 enum Called {
     Load(Grant),
@@ -74,6 +88,8 @@ pub(super) struct Driver {
     pub(super) shared: Arc<Shared>,
     /// Whether to join again after losing a lease under which something was loaded.
     rejoins_as_owner: bool,
+    /// The holder of a lock has no callback that tells when it has stopped.
+    has_lost_lock: bool,
     shards: BTreeMap<u32, Shard>,
     /// Each result has whether the callback panicked.
     calls: JoinSet<(Called, bool)>,
@@ -88,9 +104,12 @@ impl Driver {
         lease: Duration,
         callbacks: Callbacks,
         rejoins_as_owner: bool,
-    ) -> Result<Self, ClientError> {
+    ) -> Result<Self, NotJoined> {
         request.member_id = new_member_id();
-        let (sent, assignment) = send_join(&client.core, request.clone()).await?;
+        let (sent, assignment) = send_join(&client.core, request.clone()).await.map_err(|error| {
+            let withdrawal = error.is_unreachable().then(|| withdraw(&client.core, &request, Vec::new()));
+            NotJoined { error, withdrawal }
+        })?;
         let membership = Membership::joined(lease, sent, &assignment);
         let state = State {
             member_id: request.member_id.clone(),
@@ -104,24 +123,43 @@ impl Driver {
             request,
             lease,
             callbacks: Arc::new(callbacks),
-            shared: Arc::new(Shared { state: Mutex::new(state), changed: Notify::new() }),
+            shared: Arc::new(Shared {
+                state: Mutex::new(state),
+                changed: Notify::new(),
+                given_up: Notify::new(),
+            }),
             rejoins_as_owner,
+            has_lost_lock: false,
             shards: BTreeMap::new(),
             calls: JoinSet::new(),
             failure: None,
         })
     }
 
-    /// Returns once the member has left, or cannot go on. Everything is unloaded by then.
-    pub(super) async fn run(mut self) -> Result<(), ClientError> {
+    /// Calls `report` once the member has left, or cannot go on. Everything is unloaded by then.
+    pub(super) async fn run(mut self, report: impl FnOnce(Result<(), ClientError>)) {
+        report(self.run_memberships().await);
+        if self.has_lost_lock {
+            // It passes on once its holder has given it up, or has had the time to stop.
+            let unload_time =
+                Duration::from_millis(self.request.timeout_ms.into()).saturating_sub(self.lease);
+            let expiry = self.shared.state.lock().membership.lease_ends() + unload_time;
+            tokio::select! {
+                () = self.shared.given_up.notified() => {}
+                () = lease_clock::sleep_until(expiry) => {}
+            }
+            self.let_go().await;
+        }
+    }
+
+    async fn run_memberships(&mut self) -> Result<(), ClientError> {
         loop {
             let ended = self.run_membership().await;
-            // The holder of a lock has no callback that tells when it has stopped.
-            if self.rejoins_as_owner {
-                self.release_after_eviction().await;
+            if !self.has_lost_lock {
+                self.let_go().await;
             }
             if self.shared.state.lock().is_leaving {
-                return self.failure.map_or(ended, Err);
+                return self.failure.take().map_or(ended, Err);
             }
             tracing::warn!(pool = self.request.pool, error = ?ended.err(), "the lease has ended; joining again");
             self.shared.state.lock().rejoins += 1;
@@ -133,7 +171,11 @@ impl Driver {
             };
             tokio::select! {
                 joined = self.rejoin() => joined?,
-                () = left => return Ok(()),
+                () = left => {
+                    // The join may have been applied.
+                    withdraw(&self.client.core, &self.request, Vec::new());
+                    return Ok(());
+                }
             }
         }
     }
@@ -280,19 +322,25 @@ impl Driver {
         });
     }
 
-    /// An evicted member's shards pass on before its timeout if it says that they are unloaded.
-    async fn release_after_eviction(&self) {
-        let released: Vec<Grant> = {
+    /// Withdraws a membership that is over, unless the cluster has confirmed that it owns nothing.
+    async fn let_go(&self) {
+        let (granted, is_removed, interval) = {
             let membership = &self.shared.state.lock().membership;
-            membership.granted().filter(|_| membership.is_removed()).collect()
+            (membership.granted().collect::<Vec<_>>(), membership.is_removed(), membership.interval())
         };
-        if !released.is_empty() {
-            let _ = self.send_heartbeat(Heartbeat { released, declined: Vec::new(), leaving: true }).await;
+        if is_removed && granted.is_empty() {
+            return;
+        }
+        let withdrawal = withdraw(&self.client.core, &self.request, granted);
+        // The shards of an evicted member are meant for the others, so they pass on before it joins again.
+        if is_removed {
+            let _ = timeout(interval, withdrawal).await;
         }
     }
 
     fn unload(&mut self, grant: Grant, why: Unload) {
         if why == Unload::LeaseEnded && !self.rejoins_as_owner {
+            self.has_lost_lock = true;
             self.shared.leave();
         }
         let Some(shard) = self.shards.get_mut(&grant.shard) else { return };

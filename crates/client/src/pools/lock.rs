@@ -10,18 +10,20 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Code;
 
-use super::driver::Callbacks;
+use super::driver::{Callbacks, NotJoined};
 use super::fenced::FencedClient;
 use super::member::{JoinOptions, Member};
 use super::membership::Unload;
 use crate::client::Client;
 use crate::error::ClientError;
-use crate::waits::bounded;
+use crate::waits::{Obstacle, bounded};
 
 /// How long a contender that gives up waits until it has left the queue.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
 
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+const FENCE_NOT_RAISED: &str = "the lock was free, but its fence could not be raised in every partition";
 
 /// A lock that was acquired; see [`Client::lock`]. Its writes are refused once it is lost or released.
 /// Once lost, it stays lost.
@@ -58,7 +60,7 @@ impl Client {
     /// # Errors
     /// As [`Client::join`].
     pub async fn lock_with(&self, options: JoinOptions) -> Result<Lock, ClientError> {
-        Box::pin(self.acquire(options, None)).await?.ok_or_else(lost_at_once)
+        Box::pin(self.acquire(options, None, &Obstacle::default())).await?.ok_or_else(lost_at_once)
     }
 
     /// Takes the lock if it is free, as `flock -n` does.
@@ -79,16 +81,19 @@ impl Client {
         options: JoinOptions,
         wait: Duration,
     ) -> Result<Option<Lock>, ClientError> {
-        bounded(wait, &self.core, Box::pin(self.acquire(options, Instant::now().checked_add(wait)))).await
+        let obstacle = Obstacle::default();
+        let acquire = Box::pin(self.acquire(options, Instant::now().checked_add(wait), &obstacle));
+        bounded(wait, &self.core, &obstacle, acquire).await
     }
 
     async fn acquire(
         &self,
         options: JoinOptions,
         until: Option<Instant>,
+        obstacle: &Obstacle,
     ) -> Result<Option<Lock>, ClientError> {
         loop {
-            let contended = self.contend(options.clone(), until).await;
+            let contended = self.contend(options.clone(), until, obstacle).await;
             let is_interrupted = contended.as_ref().is_err_and(|error| {
                 error.is_unreachable() || error.is_fenced() || error.code() == Some(Code::Aborted)
             });
@@ -103,6 +108,7 @@ impl Client {
         &self,
         options: JoinOptions,
         until: Option<Instant>,
+        obstacle: &Obstacle,
     ) -> Result<Option<Lock>, ClientError> {
         let fences = options.fence_earlier_holders;
         let (acquire, mut acquired) = watch::channel(None::<FencedClient>);
@@ -115,7 +121,19 @@ impl Client {
             load_permits: Semaphore::new(1),
         };
         let options = JoinOptions { shards: 1, ..options };
-        let contender = Contender(Member::start(self, options, callbacks, false).await?);
+        let contender = match Member::start(self, options, callbacks, false).await {
+            Ok(member) => Contender(member),
+            Err(NotJoined { error, withdrawal }) => {
+                obstacle.set(Some(error.to_string()));
+                // A join in doubt is withdrawn before the next, so that they do not pile up in an outage.
+                if let Some(withdrawal) = withdrawal {
+                    let left = until.map_or(Duration::MAX, |until| until.duration_since(Instant::now()));
+                    let _ = timeout(left, withdrawal).await;
+                }
+                return Err(error);
+            }
+        };
+        obstacle.set(None);
         let is_granted = || contender.0.shared.state.lock().membership.granted().next().is_some();
         if let Some(until) = until
             && timeout_at(until, acquired.changed()).await.is_err()
@@ -132,6 +150,7 @@ impl Client {
         let client = client.ending_with(Arc::clone(&contender.0.shared));
         let lock = Lock { contender, client };
         if fences {
+            obstacle.set(Some(FENCE_NOT_RAISED.to_owned()));
             lock.raise(&[]).await?;
         }
         if lock.is_held() { Ok(Some(lock)) } else { Err(lost_at_once()) }

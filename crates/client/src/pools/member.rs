@@ -11,7 +11,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::AbortHandle;
 use tonic::Status;
 
-use super::driver::{Callbacks, Driver};
+use super::driver::{Callbacks, Driver, NotJoined};
 use super::fenced::FencedClient;
 use super::membership::Unload;
 use super::shared::Shared;
@@ -142,7 +142,7 @@ impl Client {
             unload: Box::new(move |shard, why| unload(shard, why).boxed()),
             load_permits: Semaphore::new(options.loads_max.get().into()),
         };
-        Member::start(self, options, callbacks, true).await
+        Member::start(self, options, callbacks, true).await.map_err(|failed| failed.error)
     }
 }
 
@@ -153,7 +153,7 @@ impl Drop for Unclaimed {
     fn drop(&mut self) {
         if let (Some((driver, cleanup)), Ok(runtime)) = (self.0.take(), Handle::try_current()) {
             driver.shared.leave();
-            runtime.spawn(driver.run().map(move |_| drop(cleanup)));
+            runtime.spawn(driver.run(drop).map(move |()| drop(cleanup)));
         }
     }
 }
@@ -164,13 +164,13 @@ impl Member {
         options: JoinOptions,
         callbacks: Callbacks,
         rejoins_as_owner: bool,
-    ) -> Result<Self, ClientError> {
+    ) -> Result<Self, NotJoined> {
         let (request, lease) = options.into_request()?;
         let (joining, cleanup) = (client.clone(), client.core.cleanups.subscribe());
         // If the caller cancels, the join goes on, so that the member can leave.
         let joined = tokio::spawn(async move {
             let driver = Driver::join(joining, request, lease, callbacks, rejoins_as_owner).await?;
-            Ok::<_, ClientError>(Unclaimed(Some((driver, cleanup))))
+            Ok::<_, NotJoined>(Unclaimed(Some((driver, cleanup))))
         });
         let stopped = || ClientError::runtime_stopped("join", client.core.options.call_timeout);
         let (driver, _) = joined.await.map_err(|_| stopped())??.0.take().ok_or_else(stopped)?;
@@ -179,7 +179,7 @@ impl Member {
         let (cleanup, cleanups) = mpsc::channel(1);
         let task = tokio::spawn(async move {
             let _cleanups = cleanups;
-            end.send_replace(Some(driver.run().await));
+            driver.run(|ended| drop(end.send_replace(Some(ended)))).await;
         });
         Ok(Self { shared, ended, driver: Some(task.abort_handle()), core: Arc::clone(&client.core), cleanup })
     }
@@ -222,7 +222,8 @@ impl Member {
     /// Unloads everything and leaves, so that its shards pass on at once. That goes on even if this call is cancelled.
     ///
     /// # Errors
-    /// If the cluster has not confirmed it. Everything is unloaded even then, and passes on after the timeout.
+    /// If the cluster has not confirmed it. Everything is unloaded even then, and the client goes on telling the
+    /// cluster for as long as it has a handle.
     pub async fn leave(mut self) -> Result<(), ClientError> {
         self.leave_in_background();
         self.ended().await
@@ -234,6 +235,7 @@ impl Member {
             let _ = self.cleanup.try_send(self.core.cleanups.subscribe());
         }
         self.shared.leave();
+        self.shared.given_up.notify_one();
     }
 
     pub(super) async fn ended(&self) -> Result<(), ClientError> {

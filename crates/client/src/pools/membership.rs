@@ -274,6 +274,11 @@ impl Membership {
         if is_held { self.lease_ends.saturating_sub(now) } else { Duration::ZERO }
     }
 
+    /// When the lease ends or has ended, unless the cluster ends it sooner.
+    pub(super) fn lease_ends(&self) -> Duration {
+        self.lease_ends
+    }
+
     /// The grants of the newest assignment, whether they are loaded or not.
     pub fn granted(&self) -> impl Iterator<Item = Grant> + '_ {
         self.assigned.keys().copied().map(grant)

@@ -12,6 +12,7 @@ pub mod membership;
 mod membership_tests;
 mod shared;
 mod watch;
+mod withdrawal;
 
 pub use fenced::FencedClient;
 pub use lock::Lock;

@@ -15,6 +15,8 @@ pub(super) struct Shared {
     pub(super) state: Mutex<State>,
     /// Wakes the driver after the handle has changed the state.
     pub(super) changed: Notify,
+    /// Tells the driver that the application has given up its handle.
+    pub(super) given_up: Notify,
 }
 
 #[derive(Debug)]
