@@ -7,14 +7,14 @@ import socket
 import sys
 import threading
 from collections.abc import Iterable
-from contextlib import suppress
+from functools import partial
 
 from google.protobuf.message import Message
 
 from evenkeel import errors
-from evenkeel._calls import backoff, now
+from evenkeel._calls import LEASE_POLL_SECONDS, backoff, now
 from evenkeel._gateways import Gateways
-from evenkeel._home import Home
+from evenkeel._home import Home, Lost
 from evenkeel._membership import Membership, Token
 from evenkeel._threads import spawn
 from evenkeel.v1 import pools_pb2 as pb
@@ -46,7 +46,8 @@ class Lease:
         self._request = join
         self.pool = join.pool
         self.home = Home("member")
-        self._length = join.timeout_ms / 1000 - unload_time
+        self._timeout = join.timeout_ms / 1000
+        self._length = self._timeout - unload_time
         self._interval = self._length / 3
         # Guards the fields below, and is notified when any of them changes.
         self.changed = threading.Condition()
@@ -59,16 +60,31 @@ class Lease:
         self._join(timeout)
         spawn(self.pool, self._run)
 
-    def withdraw(self) -> None:
-        """After a `start` without a response. The member may have joined, and would hold its shards until it expires."""
-        deadline = now() + self._request.timeout_ms / 1000
-        granted = set[Token]()
-        with suppress(errors.EvenkeelError):
+    def withdraw(self, member_id: str, granted: set[Token]) -> None:
+        """Ends a membership in the cluster, where it would keep its shards until it expires. Nothing may be loaded.
+
+        A join without a response needs it too, since that may have been applied.
+        """
+
+        def leave() -> None:
+            released, deadline = granted, now() + self._gateways.calls.timeout
             while True:
-                assignment, _ = self._heartbeat(granted, set(), True, deadline - now())
-                granted = {Token(one.shard, one.token) for one in (*assignment.keep, *assignment.unload)}
-                if not granted or now() >= deadline:
+                assignment, _ = self._heartbeat(member_id, released, set(), True, deadline - now())
+                released = {Token(one.shard, one.token) for one in (*assignment.keep, *assignment.unload)}
+                if not released:
                     return
+
+        self._gateways.holdings.persist(leave)
+
+    def _withdraw_in_background(self, granted: set[Token]) -> Lost:
+        return self._gateways.holdings.in_background(self.pool, partial(self.withdraw, self.id, granted))
+
+    def await_leave_or_expiry(self) -> None:
+        """Returns once the member is to leave, or its shards may have passed on."""
+        with self.changed:
+            expiry = self.state.lease_end - self._length + self._timeout
+            while not self.state.leaving and (left := expiry - now()) > 0:
+                self.changed.wait(min(left, LEASE_POLL_SECONDS))
 
     def leave(self) -> None:
         with self.changed:
@@ -121,9 +137,8 @@ class Lease:
 
     def _run(self) -> None:
         try:
-            self._send_heartbeats()
-            while self._rejoin():
-                self._send_heartbeats()
+            while not self._send_heartbeats() and self._rejoin():
+                pass
         except errors.EvenkeelError as error:
             self.fail(error)
         with self.changed:
@@ -139,15 +154,15 @@ class Lease:
             return self.changed.wait_for(lambda: self.state.is_unloaded, timeout)
 
     def _heartbeat(
-        self, released: set[Token], declined: set[Token], leaving: bool, timeout: float
+        self, member_id: str, released: set[Token], declined: set[Token], leaving: bool, timeout: float
     ) -> tuple[pb.Assignment, float]:
         request = pb.HeartbeatRequest(
-            pool=self.pool, member_id=self.id, released=_grants(released), declined=_grants(declined), leaving=leaving
+            pool=self.pool, member_id=member_id, released=_grants(released), declined=_grants(declined), leaving=leaving
         )
         return self._call("Heartbeat", request, timeout, min(self._interval, _ATTEMPT_TIMEOUT_MAX))
 
-    def _send_heartbeats(self) -> None:
-        """Returns once the member has left, or its lease has ended."""
+    def _send_heartbeats(self) -> bool:
+        """Returns `True` once the member has left, and `False` if its lease has ended."""
         state = self.state
         due = state.lease_end - self._length + self._interval
         released: set[Token] = set()
@@ -157,44 +172,44 @@ class Lease:
                 while not (state.has_ended(now()) or now() >= due or _has_news(state, released, leaving)):
                     self.changed.wait(min(due, state.lease_end) - now())
                 if state.has_ended(now()):
-                    return
+                    return False
                 released = set(state.released)
                 declined = set(state.declined)
                 leaving = state.leaving
             try:
-                assignment, sent = self._heartbeat(released, declined, leaving, state.lease_end - now())
+                assignment, sent = self._heartbeat(self.id, released, declined, leaving, state.lease_end - now())
             except (errors.MemberGone, *errors._PASSING):
-                return
+                return False
             with self.changed:
                 due = sent + self._interval
                 state.renew(sent + self._length, now())
                 state.declined -= declined
                 self._assign(assignment)
                 if leaving and not state.granted:
-                    return
+                    return True
 
     def _rejoin(self) -> bool:
         """Joins with a new id, even if a callback hangs. Returns `False` if the member is to stop."""
         was_evicted = now() < self.state.lease_end - self._interval
-        is_unloaded = self._end(self._length)
+        if self._end(self._timeout) and not self.failure:
+            withdrawn = self._withdraw_in_background(self.state.granted)
+            # The shards of an evicted member are meant for the others, so they pass on before it joins again.
+            if was_evicted:
+                withdrawn.wait(self._interval)
         if self.state.leaving:
             return False
-        if was_evicted and is_unloaded:
-            # Its shards then pass on before its timeout.
-            with suppress(errors.EvenkeelError):
-                self._heartbeat(self.state.granted, set(), True, self._interval)
         self.id = secrets.token_hex(16)
         _log.warning("the lease in pool %s has ended; joining again", self.pool)
-        while not self.state.leaving:
+        while True:
             try:
                 self._join(self._gateways.calls.timeout)
             except errors._PASSING as error:
                 _log.warning("cannot join pool %s: %s", self.pool, error)
                 if self.state.leaving:
-                    spawn(self.pool, self.withdraw)
+                    self._withdraw_in_background(set())
+                    return False
             else:
                 return True
-        return False
 
     def _poll(self, member_id: str) -> None:
         """Learns of new assignments between heartbeats. Those also deal with every error."""

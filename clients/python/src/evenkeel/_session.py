@@ -4,6 +4,8 @@ import logging
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 
 from evenkeel import _renewal, errors
 from evenkeel._calls import LEASE_POLL_SECONDS, Steps, backoff, now
@@ -58,7 +60,7 @@ class Session(Reader, Handle):
         self._gateways.run(self._delete(key))
 
     def close(self) -> None:
-        """What cannot be deleted within the client's timeout is deleted later, or expires."""
+        """What cannot be deleted within the client's timeout is deleted once the cluster answers."""
         self._begin_close()
         self._over.wait(self._gateways.calls.timeout)
 
@@ -77,9 +79,10 @@ class Session(Reader, Handle):
 
     def _end(self) -> float:
         with self._changed:
-            times = [held.renewed for held in self._held.values()]
-            times += [since for some in self._in_doubt.values() for put in some if (since := put.doubt.since)]
-        return min(times, default=now()) + self._ttl
+            # A closed session has no records left to tell, and may have closed while this thread waited.
+            if self._is_closed:
+                return 0
+            return min((held.renewed for held in self._held.values()), default=now()) + self._ttl
 
     def _put(self, operation: Put | _TakeLock, timeout: float | None = None) -> Steps[Written]:
         key = to_bytes(operation.key)
@@ -92,18 +95,43 @@ class Session(Reader, Handle):
                 raise errors.InvalidArgument(f"a session has at most {_RECORDS_MAX} records; open another")
             put = Batch(self._operations.calls, self._operations.fence, [operation])
             self._writing[put] = key
+        allowed = self._gateways.calls.timeout
         try:
-            [written] = yield from put.send(timeout)
+            written, renewed = yield from self._send(put, key, allowed if timeout is None else min(timeout, allowed))
         except BaseException:
             if put.doubt.since is None:
                 self._end_put(put, None)
             else:
                 with self._changed:
                     self._in_doubt.setdefault(key, set()).add(put)
-                spawn("session", self._settle, put)
+                spawn("session", self._settle, put, key)
             raise
-        self._end_put(put, written)
+        is_late = put.doubt.since is not None and self._is_due(put.doubt.since)
+        self._end_put(put, written, renewed)
+        if is_late and self._left() <= 0:
+            raise errors.OutcomeUnknown(f"the put of {key!r} was applied, but the session has ended; open another")
         return written
+
+    def _is_due(self, renewed: float) -> bool:
+        """Whether a record needs a renewal that was written or renewed then."""
+        return now() >= renewed + self._ttl / 3
+
+    def _send(self, put: Batch, key: bytes, timeout: float) -> Steps[tuple[Written, float]]:
+        """Also returns the time from which the record is certain to live for a TTL.
+
+        Any attempt in doubt may have written it, so after a slow put only a renewal can tell that it has time left.
+        """
+        deadline = now() + timeout
+        [written] = yield from put.send(timeout)
+        since, sent = put.doubt.since, now()
+        assert written.revision is not None and since is not None
+        if self._is_due(since) and not self.lost.is_set():
+            # If it fails, the time of the put stands.
+            with suppress(errors.EvenkeelError):
+                record = Held(key, written.revision, since)
+                if not (yield from _renewal.in_one_call(self._operations, Touch, [record], deadline - sent)):
+                    return written, sent
+        return written, since
 
     def _await_settled(self, key: bytes) -> Steps[None]:
         """Otherwise an abandoned put could overtake the next write of its key."""
@@ -114,33 +142,40 @@ class Session(Reader, Handle):
                 raise errors.Unavailable(f"an earlier put of {key!r} has no outcome yet; try again")
             yield backoff(1)
 
-    def _settle(self, put: Batch) -> None:
-        """Repeats a put until it has an outcome, or its record would have expired."""
-        written = None
-        failures = 0
-        while written is None and put.doubt.since and (left := put.doubt.since + self._ttl - now()) > 0:
-            try:
-                [written] = self._gateways.run(put.send(left))
-            except errors.EvenkeelError as error:
-                if self._gateways._closed or not isinstance(error, errors._PASSING):
-                    break
-                failures += 1
-                time.sleep(backoff(failures))
-        if written is None and put.doubt.since:
-            self.lost.set()
-        self._end_put(put, written)
+    def _settle(self, put: Batch, key: bytes) -> None:
+        """Repeats a put until it has an outcome.
 
-    def _end_put(self, put: Batch, written: Written | None) -> None:
+        An attempt at a lock replaces no record, so it is repeated like a release. Any other put could replace a newer
+        record, and is given up within a TTL of the session's end.
+        """
+        written, renewed = None, 0.0
+
+        def send() -> None:
+            nonlocal written, renewed
+            written, renewed = self._gateways.run(self._send(put, key, self._gateways.calls.timeout))
+
+        if isinstance(put.operations[0], _TakeLock):
+            self._gateways.holdings.persist(send)
+        else:
+            until = now() + self._ttl
+            while not self._gateways._closed and (not self.lost.is_set() or now() < until):
+                with suppress(errors.EvenkeelError):
+                    send()
+                if written or put.doubt.since is None:
+                    break
+                time.sleep(backoff(6))
+        self._end_put(put, written, renewed)
+
+    def _end_put(self, put: Batch, written: Written | None, sent: float = 0) -> None:
         with self._changed:
             key = self._writing.pop(put)
-            sent = put.doubt.since
             if not self._in_doubt.get(key, set()) - {put}:
                 self._in_doubt.pop(key, None)
             else:
                 self._in_doubt[key].discard(put)
             known = self._held.get(key)
             if written and not (known and known.revision.position >= written.position):
-                assert written.revision is not None and sent is not None
+                assert written.revision is not None
                 # The earlier revision was still there when it was last renewed.
                 self._held[key] = Held(key, written.revision, max(sent, known.renewed if known else 0))
             if self._is_closed or (sent and now() > sent + self._ttl / 10):
@@ -156,7 +191,7 @@ class Session(Reader, Handle):
             try:
                 yield from _renewal.in_one_call(self._operations, Delete, [held], self._gateways.calls.timeout)
             except (GeneratorExit, *errors._PASSING):
-                spawn("session", self._release, [held])
+                self._gateways.holdings.in_background("session", partial(self._release, [held]))
                 raise
 
     def _keep_alive(self) -> None:
@@ -174,6 +209,17 @@ class Session(Reader, Handle):
             # Records stay due after a failure, and while they are being rewritten.
             attempts += 1
             self.lost.wait(min(backoff(attempts), self._left() / 4))
+        self._await_expiry()
+
+    def _await_expiry(self) -> None:
+        """The holder of a lost session may still be stopping, so its records stay for as long as they were certain to."""
+        if not self._home.is_here:
+            return
+        with self._changed:
+            expiry = max((held.renewed + self._ttl for held in self._held.values()), default=0)
+            while not self._is_closed and (left := expiry - now()) > 0:
+                self._changed.wait(min(left, LEASE_POLL_SECONDS))
+        self._begin_close()
 
     def _renew(self, records: list[Held], timeout: float) -> None:
         """If it is slow, the next does not wait for it (a hedged request). A proxy may have sent it to a dead gateway."""
@@ -201,10 +247,10 @@ class Session(Reader, Handle):
         records: list[Held],
         timeout: float,
         done: Callable[[list[Held], list[Held], float], object],
-    ) -> bool:
-        """Reports each part that has succeeded to `done`. Returns whether another attempt could do more."""
+    ) -> list[errors.EvenkeelError]:
+        """Reports each part that has succeeded to `done`, and returns the errors of the others."""
         deadline = now() + timeout
-        failures = []
+        failures: list[errors.EvenkeelError] = []
 
         def send(part: list[Held]) -> None:
             sent = now()
@@ -219,13 +265,14 @@ class Session(Reader, Handle):
             self.lost.set()
         if failures:
             _log.warning("cannot %s a session's records: %s", "renew" if action is Touch else "delete", failures[0])
-        return any(isinstance(failure, errors._PASSING) for failure in failures)
+        return failures
 
     def _begin_close(self) -> None:
         if self._home.is_here:
             with self._changed:
                 was_closed = self._is_closed
                 self._is_closed = True
+                self._changed.notify_all()
             self.lost.set()
             if not was_closed:
                 spawn("session", self._clean_up)
@@ -241,11 +288,9 @@ class Session(Reader, Handle):
             self._release(records)
 
     def _release(self, records: list[Held]) -> None:
-        """Tries for as long as they would live."""
-        deadline = now() + self._ttl
-        failures = 0
-        while self._apply(Delete, records, deadline - now(), lambda *_: None):
-            failures += 1
-            if self._gateways._closed or now() + (pause := backoff(failures)) >= deadline:
-                return
-            time.sleep(pause)
+        def delete() -> None:
+            for failure in self._apply(Delete, records, self._gateways.calls.timeout, lambda *_: None):
+                if isinstance(failure, errors._PASSING):
+                    raise failure
+
+        self._gateways.holdings.persist(delete)

@@ -44,6 +44,8 @@ class Lock(Grant):
     def _new_member(self) -> Member:
         def unload(grant: Grant) -> bool:
             if not grant.may_decline:
+                # The holder of a lost lock may still be stopping.
+                member._lease.await_leave_or_expiry()
                 # Otherwise the member would join again, and hold a lock that nobody uses.
                 member.leave(wait=False)
             return not grant.may_decline
@@ -67,6 +69,10 @@ class Lock(Grant):
                 failures += 1
                 if not self._abandoned.wait(backoff(failures)):
                     _log.warning("still waiting for the lock %s: %s", self.pool, error)
+                # A join in doubt is withdrawn before the next, so that they do not pile up in an outage.
+                while not (self._member._over.wait(wait.at_most(_LEAVE_SECONDS)) or self._abandoned.is_set()):
+                    if wait.left() == 0:
+                        raise
             self._member = self._new_member()
         raise errors.Closed("the wait for the lock was abandoned")
 

@@ -114,7 +114,7 @@ class Member:
         spawn(self._lease.pool, self._dispatch)
 
     def _withdraw(self) -> None:
-        self._lease.withdraw()
+        self._lease.withdraw(self.id, set())
         self._over.set()
 
     def _dispatch(self) -> None:
