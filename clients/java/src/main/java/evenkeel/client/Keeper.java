@@ -5,13 +5,11 @@ import static java.util.concurrent.CompletableFuture.completedFuture;
 import evenkeel.client.Renewals.Kept;
 import java.time.Duration;
 import java.util.HashMap;
-import java.util.HashSet;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.LongFunction;
-import org.jspecify.annotations.Nullable;
 
 /**
  * Keeps the records of a session or a key lock alive, settles its puts in doubt, and deletes them
@@ -35,9 +33,6 @@ final class Keeper implements Loop.Resource {
   private final Map<Bytes, Kept> held = new HashMap<>();
   private final Map<Bytes, Put> writing = new HashMap<>();
 
-  /** The puts whose callers have given up. */
-  private final Set<Put> inDoubt = new HashSet<>();
-
   private final CompletableFuture<Void> released = new CompletableFuture<>();
   private Loop.Timer timer = Loop.Timer.NONE;
   private boolean isRenewing;
@@ -56,6 +51,7 @@ final class Keeper implements Loop.Resource {
     expiry = new Expiry(loop);
     renewals = new Renewals(records.gateways(), records.fence());
     loop.hold(this);
+    Futures.after(expiry.ended, this::review);
   }
 
   CompletableFuture<Result> put(Operation operation, Caller caller) {
@@ -147,52 +143,93 @@ final class Keeper implements Loop.Resource {
             new Batch(records.gateways(), records.fence(), List.of(operation)),
             new CompletableFuture<>());
     writing.put(put.key, put);
-    return put.batch
-        .send(timeout, caller)
-        .whenComplete(
-            (results, error) -> {
-              if (error != null && put.batch.doubt.exists()) {
-                inDoubt.add(put);
-                review();
-                settle(put, 0);
-              } else {
-                end(put, error == null ? results.get(0) : null);
-              }
-            })
-        .thenApply(results -> results.get(0));
+    long deadline = Time.now() + timeout;
+    var outcome = new CompletableFuture<Result>();
+    Futures.on(
+        put.batch.send(timeout, caller),
+        results -> {
+          boolean isLate = isDue(put.batch.doubt.since);
+          Futures.after(
+              keep(put, results.get(0), deadline),
+              () -> {
+                if (isLate && expiry.isOver()) {
+                  String applied = "the put of '" + put.key + "' was applied";
+                  outcome.completeExceptionally(
+                      new OutcomeUnknownException(
+                          applied + ", but the session has ended meanwhile; open another"));
+                } else {
+                  outcome.complete(results.get(0));
+                }
+              });
+          if (!outcome.isDone()) {
+            String unknown = "the put of '" + put.key + "' continues in the background";
+            caller.onCancel(
+                cause -> outcome.completeExceptionally(new OutcomeUnknownException(unknown)));
+          }
+        },
+        error -> {
+          if (put.batch.doubt.exists()) {
+            settle(put, operation.kind == Operation.Kind.LOCK, Time.now() + ttl);
+          } else {
+            end(put);
+          }
+          outcome.completeExceptionally(error);
+        });
+    return outcome;
   }
 
-  /** Repeats a put until it has an outcome, or its record would have expired. */
-  private void settle(Put put, int failures) {
-    long deadline = put.batch.doubt.since + ttl;
+  /**
+   * Repeats a put until it has an outcome. An attempt at a lock replaces no record, so it is
+   * repeated like a release. Any other put could replace a newer record, and is given up within a
+   * TTL of the session's end.
+   */
+  private void settle(Put put, boolean isLock, long until) {
     Futures.on(
-        put.batch.send(deadline - Time.now(), new Caller()),
-        results -> end(put, results.get(0)),
+        isLock
+            ? loop.releases.persist(() -> put.batch.send(loop.timeout, new Caller()))
+            : put.batch.send(Math.min(ttl, loop.timeout), new Caller()),
+        results -> {
+          var _ = keep(put, results.get(0), Time.now() + loop.timeout);
+        },
         error -> {
-          if (error.isTransient() && put.batch.doubt.exists() && Time.now() < deadline) {
-            loop.schedule(Time.backoff(failures), () -> settle(put, failures + 1));
-            return;
+          boolean isWanted = !isLock && (!expiry.isOver() || Time.now() < until);
+          if (isWanted && error.isTransient() && !loop.isClosed()) {
+            loop.schedule(Time.backoff(6), () -> settle(put, /* isLock= */ false, until));
+          } else {
+            end(put);
           }
-          if (put.batch.doubt.exists()) {
-            expiry.end();
-          }
-          end(put, null);
         });
   }
 
-  private void end(Put put, @Nullable Result written) {
+  /** Whether a record needs a renewal that was written or renewed then. */
+  private boolean isDue(long renewed) {
+    return Time.now() >= renewed + ttl / 3;
+  }
+
+  /**
+   * Ends a put that has succeeded. Any attempt in doubt may have written its record, so after a
+   * slow put only a renewal can tell that it has time left. If that fails, the time of the put
+   * stands.
+   */
+  private CompletableFuture<Void> keep(Put put, Result written, long deadline) {
+    var kept = new Kept(put.key, written, put.batch.doubt.since);
+    CompletableFuture<Void> confirmed =
+        isDue(kept.renewed) && !expiry.isOver()
+            ? renewals.renew(List.of(kept), deadline, this::renewed)
+            : completedFuture(null);
+    Futures.after(
+        confirmed,
+        () -> {
+          // The earlier revision was still there when it was last renewed.
+          Kept earlier = held.put(put.key, kept);
+          kept.renewed = Math.max(kept.renewed, earlier == null ? 0 : earlier.renewed);
+          end(put);
+        });
+    return put.settled;
+  }
+
+  private void end(Put put) {
     writing.remove(put.key);
-    inDoubt.remove(put);
-    if (written != null) {
-      // The earlier revision was still there when it was last renewed.
-      Kept earlier = held.get(put.key);
-      held.put(
-          put.key,
-          new Kept(
-              put.key,
-              written,
-              Math.max(put.batch.doubt.since, earlier == null ? 0 : earlier.renewed)));
-    }
     put.batch.finish();
     review();
     put.settled.complete(null);
@@ -206,9 +243,14 @@ final class Keeper implements Loop.Resource {
       return;
     }
     long oldest = held.values().stream().mapToLong(kept -> kept.renewed).min().orElse(Time.NEVER);
-    expiry.moveTo(
-        inDoubt.stream().mapToLong(put -> put.batch.doubt.since).reduce(oldest, Math::min) + ttl);
-    if (!expiry.isOver() && !isRenewing && !held.isEmpty()) {
+    expiry.moveTo(oldest + ttl);
+    if (expiry.isOver()) {
+      // The holder of a lost session may still be stopping, so its records stay for as long as they
+      // were certain to.
+      long last = held.values().stream().mapToLong(kept -> kept.renewed + ttl).max().orElse(0);
+      timer.cancel();
+      timer = loop.schedule(Math.max(last - Time.now(), 0), () -> Loop.release(this));
+    } else if (!isRenewing && !held.isEmpty()) {
       long due = oldest + ttl / 3 - Time.now();
       // Records stay due after a failure, and while they are being rewritten.
       rounds = due > 0 ? 0 : rounds;
@@ -283,7 +325,6 @@ final class Keeper implements Loop.Resource {
     }
   }
 
-  /** Tries for as long as the records would live. */
   private CompletableFuture<Void> deleteAll(List<Kept> some) {
     var deleted = new CompletableFuture<Void>();
     deletions++;
@@ -293,26 +334,15 @@ final class Keeper implements Loop.Resource {
           deletions--;
           review();
         });
-    tryDelete(some, Time.now() + ttl, deleted);
-    return deleted;
-  }
-
-  private void tryDelete(List<Kept> some, long deadline, CompletableFuture<Void> deleted) {
     Futures.on(
-        renewals.delete(some, Math.min(deadline, Time.now() + loop.timeout)),
+        loop.releases.persist(() -> renewals.delete(some, Time.now() + loop.timeout)),
         deleted::complete,
         error -> {
-          long pause = Time.backoff(6);
-          if (error.isTransient() && Time.now() + pause < deadline) {
-            loop.schedule(pause, () -> tryDelete(some, deadline, deleted));
-          } else {
-            // Even a gateway that turns a release away may have passed parts of it on.
-            boolean isRefusal = error instanceof RefusedException && !error.isTransient();
-            deleted.completeExceptionally(
-                isRefusal
-                    ? error
-                    : new OutcomeUnknownException(String.valueOf(error.getMessage())));
-          }
+          // Even a gateway that turns a release away may have passed parts of it on.
+          boolean isRefusal = error instanceof RefusedException && !error.isTransient();
+          deleted.completeExceptionally(
+              isRefusal ? error : new OutcomeUnknownException(String.valueOf(error.getMessage())));
         });
+    return deleted;
   }
 }

@@ -69,6 +69,7 @@ final class Loop {
 
   final long timeout;
   final EventLoop events;
+  final Releases releases = new Releases(this);
   private final ExecutorService callbacks =
       Executors.newCachedThreadPool(daemons("evenkeel-callback"));
   private final ExecutorService blocking = Executors.newCachedThreadPool(daemons("evenkeel-io"));

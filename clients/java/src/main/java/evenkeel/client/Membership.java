@@ -33,8 +33,14 @@ final class Membership {
   private Loop.Timer timer = Loop.Timer.NONE;
   private long interval;
 
-  /** Whether the cluster may keep the member, and its shards, for longer than it needs to. */
+  /** Whether the cluster may have the member: a join was sent, and no leave is confirmed. */
   private boolean mayLinger;
+
+  /** An evicted member is not told its assignment, so it must name these to release them. */
+  private Set<Token> granted = Set.of();
+
+  /** From when its shards may pass on. */
+  private long expiresAt;
 
   private boolean isSending;
   private boolean isDue;
@@ -55,7 +61,7 @@ final class Membership {
   CompletableFuture<Void> join(long timeout, Caller caller) {
     Call<Assignment> call = gateways.call(Methods.JOIN, options.request(id)).within(timeout);
     return call.start(caller)
-        .whenComplete((assignment, error) -> mayLinger = error != null && call.wasSent())
+        .whenComplete((assignment, error) -> mayLinger |= error == null || call.wasSent())
         .thenAccept(
             assignment -> {
               interval = Math.min(interval, assignment.getHeartbeatMs());
@@ -87,6 +93,7 @@ final class Membership {
           shards.declined.removeAll(declined);
           renewed(assignment, call.sentAt());
           if (isLeaving && !shards.hasGrants()) {
+            mayLinger = false;
             expiry.end();
           }
           changed.run();
@@ -109,24 +116,33 @@ final class Membership {
         .start(new Caller());
   }
 
-  /** Once nothing is loaded, lets the shards pass on before the timeout. It never fails. */
-  CompletableFuture<Void> withdraw() {
-    return mayLinger ? withdraw(Set.of(), Time.now() + options.timeout()) : completedFuture(null);
+  long expiresAt() {
+    return expiresAt;
   }
 
-  private CompletableFuture<Void> withdraw(Set<Token> released, long deadline) {
+  /**
+   * Ends the membership in the cluster, where it would keep its shards until it expires. Nothing
+   * may be loaded. It never fails.
+   */
+  CompletableFuture<Void> withdraw() {
+    if (!mayLinger) {
+      return completedFuture(null);
+    }
+    return loop.releases
+        .persist(() -> leave(granted, Time.now() + loop.timeout))
+        .exceptionally(isGoneOrExpires -> null);
+  }
+
+  private CompletableFuture<Void> leave(Set<Token> released, long deadline) {
     return heartbeat(released, Set.of(), true)
         .within(deadline - Time.now())
         .start(new Caller())
         .thenCompose(
             assignment -> {
-              Set<Token> granted = Token.of(assignment.getKeepList());
-              granted.addAll(Token.of(assignment.getUnloadList()));
-              return granted.isEmpty() || Time.now() >= deadline
-                  ? completedFuture(null)
-                  : withdraw(granted, deadline);
-            })
-        .exceptionally(expiresInstead -> null);
+              Set<Token> left = Token.of(assignment.getKeepList());
+              left.addAll(Token.of(assignment.getUnloadList()));
+              return left.isEmpty() ? completedFuture(null) : leave(left, deadline);
+            });
   }
 
   private Call<Assignment> heartbeat(Set<Token> released, Set<Token> declined, boolean isLeaving) {
@@ -142,8 +158,14 @@ final class Membership {
         .attemptsOf(Math.min(interval, gateways.attemptTimeout));
   }
 
-  private void renewed(Assignment assignment, long sent) {
+  private void assign(Assignment assignment) {
     shards.assign(assignment);
+    granted = shards.granted();
+  }
+
+  private void renewed(Assignment assignment, long sent) {
+    assign(assignment);
+    expiresAt = sent + options.timeout();
     isDue = false;
     timer.cancel();
     timer =
@@ -170,7 +192,7 @@ final class Membership {
     Futures.on(
         call.start(polls),
         assignment -> {
-          shards.assign(assignment);
+          assign(assignment);
           changed.run();
           poll(0);
         },
@@ -185,7 +207,6 @@ final class Membership {
 
   private void failed(EvenkeelException error) {
     if (!expiry.isOver()) {
-      mayLinger = isGone(error);
       refusal = isGone(error) || error.isTransient() ? null : error;
     }
     expiry.end();

@@ -60,15 +60,10 @@ final class PoolAcquisition extends Acquisition<PoolLock> {
             });
   }
 
-  /** The next member has another id, and need not wait for an outage to let this one leave. */
+  /** A join in doubt is withdrawn before the next, so that they do not pile up in an outage. */
   @Override
   CompletableFuture<Void> withdraw() {
-    if (worker == null) {
-      return completedFuture(null);
-    }
-    CompletableFuture<Void> left = worker.release().copy();
-    loop.onTimeout(left, loop.timeout, () -> left.complete(null));
-    return left;
+    return worker == null ? completedFuture(null) : worker.release();
   }
 
   private CompletableFuture<Grant> granted(Worker current) {

@@ -95,6 +95,12 @@ final class Shards {
     return keep.contains(grant) || asked.contains(grant);
   }
 
+  Set<Token> granted() {
+    var granted = new HashSet<>(keep);
+    granted.addAll(asked);
+    return granted;
+  }
+
   boolean hasGrants() {
     return !keep.isEmpty() || !asked.isEmpty();
   }

@@ -57,6 +57,13 @@ final class Worker implements Loop.Resource {
   /** What the application's threads read. */
   private final Map<Integer, Grant> owned = new ConcurrentSkipListMap<>();
 
+  /** Completes when its holder gives the member up. */
+  private final CompletableFuture<Void> givenUp = new CompletableFuture<>();
+
+  /** Completes once it has stopped, and all its memberships are withdrawn. */
+  private final CompletableFuture<Void> released = new CompletableFuture<>();
+
+  private int withdrawals;
   private volatile Membership membership;
   private Caller joining = new Caller();
   private Phase phase = Phase.JOINING;
@@ -121,8 +128,9 @@ final class Worker implements Loop.Resource {
       owned().forEach(grant -> grant.expiry.release());
     }
     joining.cancel(new ClosedException("the member or its client is closed"));
+    givenUp.complete(null);
     changed();
-    return stopped.exceptionally(reportedByAwait -> null);
+    return released;
   }
 
   @Override
@@ -130,6 +138,7 @@ final class Worker implements Loop.Resource {
     membership.expiry.end();
     List.copyOf(grants.values()).forEach(Grant::end);
     stopped.completeExceptionally(Loop.closed());
+    released.complete(null);
   }
 
   private void activate() {
@@ -165,6 +174,7 @@ final class Worker implements Loop.Resource {
         && !isLeaving
         && (shards.isUnloaded() || Time.now() >= rejoinAt)) {
       loop.warn("the lease in pool " + options.poolName() + " has ended; joining again", null);
+      replaceMembership();
       rejoin(0);
     }
     progress.run();
@@ -185,12 +195,16 @@ final class Worker implements Loop.Resource {
     }
   }
 
-  private void rejoin(int failures) {
+  private void replaceMembership() {
     if (shards.isUnloaded()) {
-      var _ = membership.withdraw();
+      track(membership.withdraw());
     }
-    phase = Phase.JOINING;
     membership = new Membership(gateways, options, shards, this::changed);
+  }
+
+  /** A join is repeated under one id, so that joins in doubt do not pile up in an outage. */
+  private void rejoin(int failures) {
+    phase = Phase.JOINING;
     CompletableFuture<Void> joined =
         loop.sleep(Time.backoff(failures), joining)
             .thenCompose(slept -> membership.join(loop.timeout, joining));
@@ -200,6 +214,9 @@ final class Worker implements Loop.Resource {
         error -> {
           if (!isLeaving && (error.isTransient() || Membership.isGone(error))) {
             loop.warn("cannot join pool " + options.poolName() + ": " + error.getMessage(), null);
+            if (Membership.isGone(error)) {
+              replaceMembership();
+            }
             rejoin(failures + 1);
             return;
           }
@@ -223,11 +240,29 @@ final class Worker implements Loop.Resource {
 
   private void stop() {
     phase = Phase.STOPPED;
+    if (failure != null) {
+      track(completedFuture(null));
+      stopped.completeExceptionally(failure);
+      return;
+    }
+    // The holder of a lost lock may still be stopping.
+    var mayPassOn = givenUp.copy();
+    long left = Math.max(membership.expiresAt() - Time.now(), 0);
+    loop.onTimeout(mayPassOn, left, () -> mayPassOn.complete(null));
+    track(mayPassOn.thenCompose(now -> membership.withdraw()));
+    stopped.complete(null);
+  }
+
+  /** Closing the member or the client waits for withdrawals, within its timeout. */
+  private void track(CompletableFuture<Void> withdrawal) {
+    withdrawals++;
     Futures.after(
-        failure == null ? membership.withdraw() : completedFuture(null),
+        withdrawal,
         () -> {
-          loop.drop(this);
-          Futures.forward(failure == null ? completedFuture(null) : failedFuture(failure), stopped);
+          if (--withdrawals == 0 && phase == Phase.STOPPED) {
+            loop.drop(this);
+            released.complete(null);
+          }
         });
   }
 

@@ -223,7 +223,7 @@ class ThreadsTest {
       List<Lease> held = List.of(client.lock("outage", LONG), client.lockKey("outage", LONG));
       CompletableFuture<?> waiter = client.lockKeyAsync(Bytes.of("outage"), LONG);
       proxy.dropResponses(true);
-      // Releasing would go on for the five minutes of the TTL.
+      // Releasing would go on for as long as the outage.
       client.close();
       held.forEach(lease -> assertTrue(lease.isLost()));
       assertInstanceOf(
