@@ -95,7 +95,7 @@ async fn campaign(args: ElectArgs, value: Bytes, connection: &Connection) -> Res
     let mut stop = pin!(stopped_early()?);
     let waiting = format!("campaigning in {key:?}");
     let attempt = warn_if_permanent(&client, &key, client.campaign(key.clone(), value, timeout, wait));
-    let lock = acquire(&client, attempt, &waiting, &mut stop).await?;
+    let lock = acquire(&client, attempt, &waiting, None, &mut stop).await?;
     let late = format!("the election {key:?} has another leader; `evenkeel elect KEY` shows it");
     let lock = lock.ok_or_else(|| Failure::timed_out(late))?;
     if let Some(launcher) = launcher {

@@ -46,15 +46,15 @@ pub async fn run(args: LockArgs, connection: &Connection) -> Result<(), Failure>
         let ttl = launcher.join_options("", 1).timeout;
         let waiting = format!("waiting for the lock {key:?}");
         let attempt = warn_if_permanent(&client, &key, client.lock_key(key.clone(), ttl, wait));
-        let lock = acquire(&client, attempt, &waiting, &mut stop).await?;
+        let lock = acquire(&client, attempt, &waiting, None, &mut stop).await?;
         let lock = lock.ok_or_else(|| Failure::timed_out(format!("the lock {key:?} is held")))?;
         return run_under_key(&launcher, key, lock, stop).await;
     };
     let holder =
         format!("`evenkeel pools describe {name}` shows its holder; without one, see `evenkeel health`");
-    let waiting = format!("waiting for the lock {name}; {holder}");
-    let lock =
-        acquire(&client, client.lock_within(launcher.join_options(&name, 1), wait), &waiting, &mut stop);
+    let waiting = format!("waiting for the lock {name}");
+    let attempt = client.lock_within(launcher.join_options(&name, 1), wait);
+    let lock = acquire(&client, attempt, &waiting, Some(&holder), &mut stop);
     let late = || Failure::timed_out(format!("the lock {name} was not acquired in time; {holder}"));
     let lock = lock.await?.ok_or_else(late)?;
     let lease_left = || lock.lease_left().unwrap_or_default();

@@ -7,8 +7,9 @@ use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
 use evenkeel_client::{Client, ClientError};
+use evenkeel_cluster::words::shortened;
 use evenkeel_input::parse_duration;
-use evenkeel_protocol::v1::Consistency;
+use evenkeel_protocol::v1::{Consistency, TopologyResponse};
 use futures::FutureExt;
 use tokio::time::{sleep, timeout};
 
@@ -16,6 +17,7 @@ use tokio::time::{sleep, timeout};
 const WAIT_EXPECTED: Duration = Duration::from_secs(1);
 /// Time for a contender that gives up to take its attempt back. Otherwise it delays the others until its timeout.
 const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(5);
+const PARTITIONS_NAMED_MAX: usize = 10;
 
 #[derive(Args, Debug)]
 pub struct WaitArgs {
@@ -68,23 +70,48 @@ pub async fn warn_if_permanent<T>(client: &Client, key: &str, attempt: impl Futu
     }
 }
 
-/// Waits for a lock until `stop`. Unless it returns one, it takes the attempt back.
+/// The groups without a leader, in words. A lock may need any of them, and no holder is to blame then.
+fn leaderless(topology: &TopologyResponse) -> Option<String> {
+    let partitions = topology.partitions.iter().filter(|partition| partition.leader.is_none());
+    let partitions: Vec<u32> = partitions.map(|partition| partition.partition_id).collect();
+    let mut groups = Vec::new();
+    if topology.system_group.as_ref().is_some_and(|group| group.leader.is_none()) {
+        groups.push("the system group".to_owned());
+    }
+    if !partitions.is_empty() {
+        let noun = if partitions.len() == 1 { "partition" } else { "partitions" };
+        groups.push(format!("{noun} {}", shortened(partitions, PARTITIONS_NAMED_MAX)));
+    }
+    (!groups.is_empty())
+        .then(|| format!("there is no leader in {}; `evenkeel health` says why", groups.join(" and in ")))
+}
+
+/// Waits for a lock until `stop`. Unless it returns one, it takes the attempt back. `holder` says how to find the
+/// lock's holder.
 pub async fn acquire<T>(
     client: &Client,
     attempt: impl Future<Output = Result<Option<T>, ClientError>>,
     waiting: &str,
+    holder: Option<&str>,
     stop: impl Future<Output = Failure>,
 ) -> Result<Option<T>, Failure> {
     let reported = async {
         sleep(WAIT_EXPECTED).await;
         note(waiting);
-        Box::pin(client.topology()).await.err().iter().for_each(warn);
+        match Box::pin(client.topology()).await.map(|topology| leaderless(&topology)) {
+            Ok(Some(cause)) => note(format_args!("warning: {cause}")),
+            Ok(None) => holder.into_iter().for_each(note),
+            Err(error) => warn(&error),
+        }
         std::future::pending().await
     };
-    let acquired = tokio::select! {
-        lock = attempt => lock.map_err(Failure::from),
+    let (mut acquired, is_outage) = tokio::select! {
+        lock = attempt => {
+            let is_outage = lock.as_ref().is_err_and(ClientError::is_unreachable);
+            (lock.map_err(Failure::from), is_outage)
+        }
         never = reported => never,
-        failure = stop => Err(failure),
+        failure = stop => (Err(failure), false),
     };
     if matches!(acquired, Ok(Some(_))) {
         return acquired;
@@ -92,7 +119,41 @@ pub async fn acquire<T>(
     if acquired.as_ref().is_err_and(Failure::is_transient) && client.settle().now_or_never().is_none() {
         note("the outcome is unknown; taking the attempt back");
     }
-    // That happens in the background, which the end of this process would cut short.
+    if is_outage
+        && let Err(failure) = &mut acquired
+        && let Ok(Ok(topology)) = timeout(WAIT_EXPECTED, Box::pin(client.topology())).await
+        && let Some(cause) = leaderless(&topology)
+    {
+        failure.message = format!("{}; {cause}", failure.message);
+    }
+    // The attempt is taken back in the background, which the end of this process would cut short.
     let _ = timeout(WITHDRAW_TIMEOUT, client.settle()).await;
     acquired
+}
+
+#[cfg(test)]
+mod tests {
+    use evenkeel_protocol::v1::{Partition, SystemGroup};
+
+    use super::*;
+
+    #[test]
+    fn groups_without_a_leader_are_named() {
+        let words = |system: Option<u64>, leaders: &[Option<u64>]| {
+            let partition =
+                |(partition_id, &leader)| Partition { partition_id, leader, ..Default::default() };
+            let topology = TopologyResponse {
+                partitions: (1..).zip(leaders).map(partition).collect(),
+                system_group: Some(SystemGroup { leader: system, ..Default::default() }),
+                ..Default::default()
+            };
+            leaderless(&topology).unwrap_or_default().replace("; `evenkeel health` says why", "")
+        };
+        assert_eq!(words(Some(0), &[Some(0), Some(1)]), "");
+        assert_eq!(words(Some(0), &[Some(0), None]), "there is no leader in partition 2");
+        assert_eq!(
+            words(None, &[None, None]),
+            "there is no leader in the system group and in partitions 1, 2"
+        );
+    }
 }
