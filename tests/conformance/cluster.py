@@ -16,11 +16,11 @@ from processes import WAIT_SECONDS, environment, reserve_port, start, stop, unti
 
 
 class Cluster:
-    def __init__(self, binary, partitions=1, tls=False, data="", brokers=1, lease=None):
+    def __init__(self, binary, partitions=1, tls=False, data="", brokers=1, lease=None, replicas=None):
         """`data` has settings for the broker's section of that name. Further brokers have roles such as `broker1`."""
         self.binary, self._partitions, self._tls, self._data = str(Path(binary).resolve()), partitions, tls, data
         self._cleanup, self._tokens, self._processes = AsyncExitStack(), {}, {}
-        self._colocating, self._lease = asyncio.Lock(), lease
+        self._colocating, self._lease, self._replicas = asyncio.Lock(), lease, replicas or brokers
         self._other_api_ports, self._brokers = [], ["broker", *(f"broker{node}" for node in range(1, brokers))]
 
     async def __aenter__(self):
@@ -51,7 +51,7 @@ class Cluster:
             node = self._brokers.index(role)
             (broker_port, broker_monitoring), data = ports[node], self.folder / f"data{node or ''}"
             settings += [f"cluster.node_id = {node}", f"cluster.partitions = {self._partitions}"]
-            settings += [f"cluster.replication_factor = {len(brokers)}", f'data.directory = "{data}"']
+            settings += [f"cluster.replication_factor = {self._replicas}", f'data.directory = "{data}"']
             settings += [f"network.port = {broker_port}", f"network.monitoring_port = {broker_monitoring}"]
             settings += [f"data.{line}" for line in self._data.splitlines()]
             settings += [f'raft.lease = "{self._lease}"'] if self._lease else []

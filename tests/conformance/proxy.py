@@ -107,6 +107,8 @@ class Proxy:
         self.first_accepted_at = math.inf
         # Responds as a gateway does that is older than the client, and knows none of its methods in `evenkeel.v3`.
         self.is_old = False
+        # Responds to every new call with 503, as a proxy does whose gateways are all down.
+        self.has_no_gateway = False
         # Refuses the shared stream as a proxy that passes no streams does, so that a busy client makes single calls.
         self.refuses_shared_stream = False
         self.exchanges, self.faults, self._connections, self._server = [], [], set(), None
@@ -256,6 +258,9 @@ class Connection:
             if self._proxy.is_unimplemented(exchange.path):
                 exchange.is_forwarded = False
                 self._to_client.send(headers_frame(END_STREAM, stream, grpc_status(UNIMPLEMENTED)))
+            elif self._proxy.has_no_gateway:
+                exchange.is_forwarded = False
+                self._to_client.send(headers_frame(END_STREAM, stream, http_status(503)))
         exchange = self._streams.get(stream)
         if exchange and not exchange.is_forwarded:
             return discard(kind, content, self._to_client)
