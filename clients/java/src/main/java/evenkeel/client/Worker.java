@@ -2,7 +2,6 @@ package evenkeel.client;
 
 import static java.util.Objects.requireNonNull;
 import static java.util.concurrent.CompletableFuture.completedFuture;
-import static java.util.concurrent.CompletableFuture.failedFuture;
 
 import evenkeel.client.Shards.Task;
 import evenkeel.client.Shards.Token;
