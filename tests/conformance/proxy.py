@@ -140,6 +140,9 @@ class Proxy:
         # Limits what the gateway allows a shared stream.
         self.window_max = math.inf
         self.to_keep = None
+        # Responds to every new call with 503, as a proxy does whose gateways are all down.
+        # A shared stream ends at its next request.
+        self.has_no_gateway = False
         self.exchanges, self.faults, self._connections, self._server = [], [], set(), None
 
     async def up(self):
@@ -273,9 +276,12 @@ class Connection:
     def reset(self, path):
         for stream, exchange in self._streams.items():
             if exchange.path == path and exchange.is_forwarded:
-                exchange.is_forwarded, exchange.is_replaced = False, True
-                for pipe in (self._to_client, self._to_gateway):
-                    pipe.send(frame(RST_STREAM, 0, stream, INTERNAL_ERROR.to_bytes(4, "big")))
+                self._reset(stream, exchange)
+
+    def _reset(self, stream, exchange):
+        exchange.is_forwarded, exchange.is_replaced = False, True
+        for pipe in (self._to_client, self._to_gateway):
+            pipe.send(frame(RST_STREAM, 0, stream, INTERNAL_ERROR.to_bytes(4, "big")))
 
     async def run(self, from_client, from_gateway):
         with suppress(asyncio.IncompleteReadError):
@@ -312,6 +318,9 @@ class Connection:
             if self._proxy.is_old and exchange.path.startswith("/evenkeel.v3."):
                 exchange.is_forwarded = False
                 self._to_client.send(headers_frame(END_STREAM, stream, grpc_status(UNIMPLEMENTED)))
+            elif self._proxy.has_no_gateway and not exchange.shared:
+                exchange.is_forwarded = False
+                self._to_client.send(headers_frame(END_STREAM, stream, http_status(503)))
         exchange = self._streams.get(stream)
         if exchange and not exchange.is_forwarded:
             return discard(kind, content, self._to_client)
@@ -322,6 +331,8 @@ class Connection:
             for message, _ in exchange.shared.inbound.feed(content) if exchange.shared else ():
                 for tag, request in streamed.tagged(message):
                     exchange.shared.requests.setdefault(tag, request)
+                    if tag and self._proxy.has_no_gateway:
+                        return self._reset(stream, exchange)
         return self._to_gateway.send(encoded)
 
     def _response(self, kind, stream, content, encoded):
