@@ -6,7 +6,7 @@ use std::process::Command;
 use evenkeel_harness::whole_machine;
 
 use super::python::{file, run};
-use super::python_client::{python_with_client, repository};
+use super::python_client::python_with_client;
 
 /// `arguments` are the runner's options, and the names of set-ups.
 async fn works_under(arguments: &[&str]) {
@@ -20,13 +20,6 @@ async fn works_under(arguments: &[&str]) {
     }
 }
 
-/// The requirement for exactly the oldest grpcio that the client allows.
-fn oldest_grpcio() -> String {
-    let project = std::fs::read_to_string(repository("clients/python/pyproject.toml")).unwrap();
-    let version = project.split('"').find_map(|text| text.strip_prefix("grpcio>=")).unwrap();
-    format!("grpcio=={version}")
-}
-
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Python and PyPI"]
 async fn the_python_client_works_under_uwsgi_and_multiprocessing() {
@@ -36,7 +29,6 @@ async fn the_python_client_works_under_uwsgi_and_multiprocessing() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Python and PyPI"]
 async fn the_python_client_works_under_every_server() {
-    for grpcio in [oldest_grpcio().as_str(), "grpcio"] {
-        works_under(&["--grpcio", grpcio, "all"]).await;
-    }
+    works_under(&["all"]).await;
+    works_under(&["--latest", "all"]).await;
 }

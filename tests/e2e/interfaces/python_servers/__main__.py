@@ -7,6 +7,7 @@ It needs the client, and the packages of requirements-client.txt.
 
 import argparse
 import asyncio
+import importlib.metadata
 import json
 import os
 import signal
@@ -180,14 +181,14 @@ async def run(name, binary, packages):
 def main():
     parser = argparse.ArgumentParser(prog="python_servers", description=__doc__)
     parser.add_argument("--binary", required=True, help="the evenkeel that runs the cluster")
-    parser.add_argument("--grpcio", help="a requirement such as grpcio==1.86.1, to use instead of the installed one")
+    parser.add_argument("--latest", action="store_true", help="use the latest releases of the client's dependencies")
     parser.add_argument("set_ups", nargs="+", choices=["all", *SET_UPS])
     arguments = parser.parse_args()
     names = SET_UPS if "all" in arguments.set_ups else arguments.set_ups
     with tempfile.TemporaryDirectory() as packages:
-        if arguments.grpcio:
+        if arguments.latest:
             install = ["install", "--quiet", "--no-deps", "--only-binary", ":all:", "--target", packages]
-            subprocess.run([sys.executable, "-m", "pip", *install, arguments.grpcio], check=True)
+            subprocess.run([sys.executable, "-m", "pip", *install, *importlib.metadata.requires("evenkeel-client")], check=True)
         passed = [asyncio.run(run(name, arguments.binary, [packages])) for name in names]
     return int(not all(passed))
 
