@@ -17,6 +17,8 @@ class Proxy:
         self._silent = set()
         # Seconds for which each response is held back.
         self.delay = 0
+        self._passes_responses = threading.Event()
+        self._passes_responses.set()
         # All that the client has sent.
         self.requests = b""
         threading.Thread(target=self._accept, daemon=True).start()
@@ -30,6 +32,12 @@ class Proxy:
     def silence(self):
         """The open connections drop everything from now on. New ones work."""
         self._silent.update(self._sockets)
+
+    def hold_responses(self):
+        self._passes_responses.clear()
+
+    def release_responses(self):
+        self._passes_responses.set()
 
     def restore(self):
         self._refuses = False
@@ -57,5 +65,6 @@ class Proxy:
                     self.requests += data
                 else:
                     time.sleep(self.delay)
+                    self._passes_responses.wait()
                 if source not in self._silent:
                     sink.sendall(data)

@@ -55,6 +55,14 @@ client.increment(name)
     assert run(program, name) == "" and client.get(name).value == b"4"
 
 
+@pytest.fixture(params=[None, "true"])
+def fork_support(request, monkeypatch):
+    """With `true`, grpcio has hooks of its own."""
+    monkeypatch.delenv("GRPC_ENABLE_FORK_SUPPORT", raising=False)
+    if request.param:
+        monkeypatch.setenv("GRPC_ENABLE_FORK_SUPPORT", request.param)
+
+
 UWSGI_MASTER = """
 import os, sys, types
 sys.modules["uwsgi"] = types.SimpleNamespace(worker_id=lambda master=os.getpid(): os.getpid() - master, mule_id=int)
@@ -63,8 +71,8 @@ sys.modules["uwsgi"] = types.SimpleNamespace(worker_id=lambda master=os.getpid()
 
 @pytest.mark.parametrize(("first", "fork"), [("", "os.fork"), (UWSGI_MASTER, "ctypes.PyDLL(None).fork")])
 @pytest.mark.parametrize("work", ["client.increment(name)", "with client.lock(name), client.observe(name): pass"])
-def test_no_connection_crosses_a_fork(name, first, fork, work):
-    # With an older grpcio, the child would write its pings into other files.
+def test_no_connection_crosses_a_fork(name, first, fork, work, fork_support):
+    # The child could read from it or write to it.
     program = f"""
 import pathlib
 
@@ -76,6 +84,210 @@ in_child(lambda: client.increment(name), {fork})
 assert not sockets()
 """
     assert run(program, name, first) == ""
+
+
+# Every get and write takes the stream, which stays open.
+STREAMING = """
+evenkeel._stream_choice._SHARING_ATTEMPTS = evenkeel._stream_choice._WAITING_ATTEMPTS = 1
+evenkeel._shared_stream._IDLE_SECONDS = evenkeel._shared_stream._OPENING_SECONDS = 60
+
+def has_stream(connections):
+    return any(not stream.is_over for one in list(connections._all) for stream in one.shared.streams)
+"""
+SOCKETS = """
+def sockets():
+    import pathlib
+    every = [one for one in pathlib.Path("/proc/self/fd").iterdir() if int(one.name) > 2 and one.is_socket()]
+    return {int(one.name): one.stat().st_ino for one in every}
+"""
+
+
+@pytest.mark.parametrize("first", ["", INIT_GEVENT])
+def test_a_parent_with_an_open_stream_goes_on_after_each_fork(client, name, first, fork_support):
+    program = """
+with client.lock(name, timeout=300) as lock, client.mirror(name) as mirror, client.watch(name) as watch:
+    client.put(name, "0")
+    next(watch)
+    for count in range(2, 12, 2):
+        while not has_stream(client._gateways.connections):
+            client.get(name)
+        in_child(lambda: client.increment(name))
+        assert client.increment(name) == count
+        assert [int(next(watch).record.value) for _ in range(2)] == [count - 1, count]
+        assert mirror.wait_for(lambda mirror: int(mirror[name].value) == count, 60)
+    assert lock.is_held
+"""
+    assert run(STREAMING + program, name, first) == "" and client.get(name).value == b"10"
+
+
+@pytest.mark.parametrize("setting", [None, "true", "false"])
+def test_a_child_writes_nothing_to_the_descriptors_of_inherited_connections(name, setting, monkeypatch):
+    monkeypatch.delenv("GRPC_ENABLE_FORK_SUPPORT", raising=False)
+    if setting:
+        monkeypatch.setenv("GRPC_ENABLE_FORK_SUPPORT", setting)
+    program = """
+import signal, socket
+pings = [("grpc.keepalive_time_ms", 50), ("grpc.keepalive_permit_without_calls", 1)]
+evenkeel._settings._CHANNEL_OPTIONS[:] = (dict(evenkeel._settings._CHANNEL_OPTIONS) | dict(pings)).items()
+client = evenkeel.Client(timeout=120, attempt_timeout=60)
+mirror = client.mirror(name)
+client.increment(name)
+assert has_stream(client._gateways.connections)
+for reuses in (False, True):
+    response, browser = socket.socketpair()
+    connections = sockets().keys() - {response.fileno(), browser.fileno()}
+    assert connections
+    if not (child := os.fork()):
+        signal.alarm(60)
+        for descriptor in connections if reuses else ():
+            # Unless grpcio has taken the number for its new poller.
+            if descriptor in sockets() or not os.path.exists(f"/proc/self/fd/{descriptor}"):
+                os.dup2(response.fileno(), descriptor)
+        time.sleep(0.5)
+        # With the finalizers.
+        sys.exit()
+    response.close()
+    assert browser.recv(100) == b"" and os.waitpid(child, 0)[1] == 0
+    browser.close()
+    count = client.increment(name)
+    assert mirror.wait_for(lambda mirror: name in mirror and int(mirror[name].value) == count, 60)
+"""
+    assert run(STREAMING + SOCKETS + program, name) == ""
+
+
+def test_children_with_many_threads_survive_a_parent_with_many(client, name, fork_support):
+    # If a thread waited in grpcio at the fork, the child aborts when one of its own threads gets that stack.
+    program = """
+def in_threads(work):
+    threads = [threading.Thread(target=work, daemon=True) for _ in range(16)]
+    for thread in threads:
+        thread.start()
+    return threads
+
+def list_for_ever():
+    while True:
+        list(client.scan(name + "/none"))
+        time.sleep(0.05)
+
+def work():
+    for thread in in_threads(lambda: [client.increment(name), list(client.scan(name + "/none"))]):
+        thread.join()
+
+in_threads(list_for_ever)
+with client.lock(name, timeout=300), client.mirror(name):
+    for _ in range(10):
+        client.get(name)
+        in_child(work)
+os._exit(0)
+"""
+    assert run(STREAMING + program, name) == "" and client.get(name).value == b"160"
+
+
+@pytest.mark.parametrize("streaming", ["", STREAMING])
+def test_a_fork_interrupts_a_call_that_gets_no_response(client, proxy, name, streaming, fork_support, until):
+    program = f"""
+evenkeel._connections._OVERDUE_SECONDS = 60
+client = evenkeel.Client("{proxy.address}", timeout=120, attempt_timeout=60)
+client.get(name)
+evenkeel.Client(timeout=60).put(name + "/connected", "v")
+while not evenkeel.Client(timeout=60).get(name + "/held"):
+    time.sleep(0.05)
+writer = threading.Thread(target=client.increment, args=[name])
+writer.start()
+while not evenkeel.Client(timeout=60).get(name):
+    time.sleep(0.05)
+in_child(lambda: evenkeel.Client(timeout=60).put(name + "/child", "v"))
+writer.join()
+"""
+    with ThreadPoolExecutor() as background:
+        ran = background.submit(run, streaming + program, name)
+        until(lambda: ran.done() or client.get(f"{name}/connected"))
+        proxy.hold_responses()
+        client.put(f"{name}/held", "v")
+        until(lambda: ran.done() or client.get(f"{name}/child"))
+        proxy.release_responses()
+        assert ran.result() == "" and client.get(name).value == b"1"
+
+
+def test_a_distant_parent_keeps_its_lock_through_forks_in_a_row(client, proxy, name):
+    program = f"""
+client = evenkeel.Client("{proxy.address}", timeout=60)
+with client.lock_key(name, ttl=6) as lock:
+    until = time.monotonic() + 8
+    while time.monotonic() < until:
+        in_child(lambda: None)
+    assert lock.is_held
+"""
+    # A new connection and its first response take two of these.
+    proxy.delay = 0.3
+    assert run(program, name) == ""
+
+
+@pytest.mark.parametrize("first", ["", INIT_GEVENT])
+def test_a_child_releases_none_of_its_parents_leases(client, name, first):
+    program = """
+lock, key_lock, session = client.lock(name, timeout=300), client.lock_key(name, ttl=300), client.session(ttl=300)
+session.put(name + "/session", "v")
+
+def let_go():
+    assert not lock.is_held and not key_lock.is_held and session.lost.is_set()
+    with lock, key_lock, session, client:
+        pass
+
+in_child(let_go)
+assert lock.is_held and key_lock.is_held and not session.lost.is_set()
+os._exit(0)
+"""
+    assert run(program, name, first) == ""
+    assert client.pool(name).owner(0) and client.get(name) and client.get(f"{name}/session")
+
+
+@pytest.mark.parametrize("first", ["", INIT_GEVENT])
+def test_a_child_renews_none_of_its_parents_leases(name, first):
+    program = """
+lock, key_lock = client.lock(name, timeout=3), client.lock_key(name, ttl=3)
+if os.fork():
+    os._exit(0)
+with client.lock(name, wait=60), client.lock_key(name, wait=60):
+    print("expired", flush=True)
+os._exit(0)
+"""
+    assert run(program, name, first) == "expired\n"
+
+
+def test_a_greenlet_does_not_repeat_its_parents_write_in_a_child(proxy, name):
+    program = f"""
+client, senders, forked = evenkeel.Client("{proxy.address}", timeout=60), [], threading.Event()
+send = client._gateways.send
+
+def send_and_wait(attempt):
+    outcome = send(attempt)
+    senders.append(os.getpid())
+    forked.wait()
+    return outcome
+
+client._gateways.send = send_and_wait
+
+def write():
+    try:
+        client.increment(name)
+    except evenkeel.EvenkeelError as error:
+        return error
+
+writer = gevent.spawn(write)
+while not senders:
+    time.sleep(0.01)
+
+def work():
+    forked.set()
+    print(writer.get(timeout=60), os.getpid() in senders, flush=True)
+
+in_child(work)
+os._exit(0)
+"""
+    proxy.cut()
+    said = run(program, name, INIT_GEVENT)
+    assert "this call stayed with process" in said and said.endswith("False\n")
 
 
 def test_a_child_refuses_grpcio_that_was_in_use_at_the_fork(client, name):
@@ -173,7 +385,7 @@ evenkeel._stream_choice._SHARING_ATTEMPTS = evenkeel._stream_choice._WAITING_ATT
 @pytest.mark.parametrize(
     ("first", "fork"), [("", "os.fork"), ("", "fork_once_the_stream_has_closed"), (INIT_GEVENT, "os.fork")]
 )
-def test_both_sides_of_a_fork_use_the_shared_stream(client, name, first, fork):
+def test_both_sides_of_a_fork_use_the_shared_stream(client, name, first, fork, fork_support):
     program = f"""
 def fork_once_the_stream_has_closed():
     # The stream's threads in grpcio outlive the client's own, and a child hangs if one is at work during the fork.
@@ -192,7 +404,7 @@ for _ in range(2):
     assert run(BUSY + program, name, first) == "" and client.get(name).value == b"640"
 
 
-def test_forks_among_streamed_writes_lose_and_repeat_none(client, name):
+def test_forks_among_streamed_writes_lose_and_repeat_none(client, name, fork_support):
     program = """
 threads = burst(100)
 while any(thread.is_alive() for thread in threads):
@@ -279,7 +491,7 @@ for start in (client.lock, client.lock_key, client.mirror, client.observe):
 def test_waits_under_gevent_hold_up_no_call(client, name):
     program = """
 def wait():
-    with client.lock(name, timeout=300, fence=False):
+    with evenkeel.Client(timeout=60).lock(name, timeout=300, fence=False):
         client.increment(name)
 
 with client.lock(name, timeout=300):
@@ -315,7 +527,7 @@ with client.join(name, shards=1, load=report, unload=report, timeout=2):
 
 
 @pytest.mark.parametrize("first", ["", INIT_GEVENT])
-def test_commands_that_start_with_a_fork_survive(name, first):
+def test_commands_that_start_with_a_fork_survive(name, first, fork_support):
     program = """
 import subprocess
 client.put(name, "v")
@@ -325,7 +537,7 @@ print({subprocess.run(["true"], preexec_fn=os.getpid).returncode for _ in range(
     assert run(program, name, first) == "{0}\n"
 
 
-def test_a_child_exits_under_gevent(client, name):
+def test_a_child_exits_under_gevent(client, name, fork_support):
     program = """
 import signal
 mirror = client.mirror(name)

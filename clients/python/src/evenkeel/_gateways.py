@@ -175,12 +175,15 @@ class Gateways:
 
     def run[T](self, steps: Steps[T]) -> T:
         result: bytes | Status | bool | None = None
+        home = Home("call")
         with closing(steps):
             while True:
                 try:
                     step = steps.send(result)
                 except StopIteration as done:
                     return cast("T", done.value)
+                # A greenlet lives on in a forked child, where it must not repeat its parent's request.
+                home.check()
                 if isinstance(step, Attempt):
                     result = self.send(step)
                 elif isinstance(step, Probe):

@@ -85,6 +85,8 @@ class Lease:
 
     def report(self, grant: Token, error: BaseException) -> None:
         """Tells the cluster that a load has failed."""
+        if not self.home.is_here:
+            return
         text = repr(error).encode(errors="replace").decode()[:200]
         report = v2.FailureReport(pool=self.pool, member_id=self.id, grant=_grants([grant])[0], error=text)
         try:

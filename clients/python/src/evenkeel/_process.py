@@ -8,8 +8,8 @@ poller, and using it can hang or crash either of them. A child sees that in its 
 refuses to connect. The hook before a fork makes that refusal rare: without it, a parent with an open mirror, watch or
 lock could not fork a child that uses the client.
 
-Not even an idle connection may cross a fork. Before version 1.80, grpcio closes its socket in the child, but leaves its
-timers running. They then write pings to whichever file or socket has taken the descriptor's number.
+Not even an idle connection may cross a fork. grpcio restarts its threads in the child before it closes the inherited
+sockets. Work that was queued at the fork can then read from the parent's connection or write to it, which corrupts it.
 """
 
 import os
@@ -29,9 +29,13 @@ from evenkeel._grpcio_private import check_channel, uncounted_channels
 from evenkeel._threads import enlarge_gevent_pool, has_other_threads, is_uwsgi_master
 from evenkeel.v1.records_pb2 import RequestId
 
-# How long a fork waits for responses, and then for the threads whose calls it has ended.
-_RESPONSE_SECONDS = 0.5
+# How long a fork waits for responses. After an earlier fork, a call has to connect first, which takes four round trips
+# with TLS. This is the default timeout of an attempt, so a call that succeeds without forks also does among them.
+_RESPONSE_SECONDS = 2
+# How long it then waits for the threads whose calls it has ended.
 _DRAIN_SECONDS = 2
+# How long uWSGI's master waits for the threads of a handle that it has closed.
+_SETTLE_SECONDS = 0.5
 
 
 class Connected(Protocol):
@@ -56,7 +60,7 @@ class Process:
         self.connections: weakref.WeakSet[Connected] = weakref.WeakSet()
         # A thread of `grpc.aio` stays inside grpcio for as long as one of its objects exists.
         self.aio_objects: weakref.WeakSet[object] = weakref.WeakSet()
-        self._unused_channel: grpc.Channel | None = None
+        self._unused_channel: grpc.Channel | None = parent._unused_channel if parent else None
         # Why grpcio cannot work here, and the remedy.
         self._problem: str | None = parent._problem_of_child() if parent else None
 
@@ -77,8 +81,12 @@ class Process:
             raise errors.EvenkeelError(f"grpcio cannot work in this process, which was forked {self._problem}")
         enlarge_gevent_pool()
         with uncounted_channels():
-            # grpcio shuts down in the background when its last channel closes, and a fork at that time hangs.
-            self._unused_channel = self._unused_channel or grpc.insecure_channel("localhost")
+            if not self._unused_channel:
+                # grpcio shuts down in the background when its last channel closes, and a fork at that time hangs.
+                self._unused_channel = grpc.insecure_channel("localhost")
+                # With GRPC_ENABLE_FORK_SUPPORT=true, grpcio has just registered a hook that stops its threads, which
+                # ours needs to end the calls. The hook that was registered last runs first.
+                _register_hooks()
             check_channel(self._unused_channel)
             yield
 
@@ -93,10 +101,15 @@ class Process:
         # The threads whose calls have ended are still inside grpcio.
         _wait_while(self._uses, _DRAIN_SECONDS)
 
+    def resume(self) -> None:
+        # Hooks that were registered during this fork have not acquired it.
+        with suppress(RuntimeError):
+            self.entry.release()
+
     def settle(self) -> None:
         """Follows the end of a stream or member. uWSGI may fork at any moment, and no hook would wait for its thread."""
         if is_uwsgi_master():
-            _wait_while(lambda: self._uses() or has_other_threads(), _RESPONSE_SECONDS)
+            _wait_while(lambda: self._uses() or has_other_threads(), _SETTLE_SECONDS)
             with self.entry:
                 self._close_idle()
 
@@ -145,12 +158,16 @@ def _await_poller() -> None:
             signal.sigtimedwait([], 0.001)
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(
-        before=lambda: this_process().leave_grpcio(),
-        after_in_parent=lambda: this_process().entry.release(),
-        after_in_child=_await_poller,
-    )
+def _register_hooks() -> None:
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(
+            before=lambda: this_process().leave_grpcio(),
+            after_in_parent=lambda: this_process().resume(),
+            after_in_child=_await_poller,
+        )
+
+
+_register_hooks()
 
 
 def _wait_while(holds: Callable[[], object], seconds: float) -> None:

@@ -120,6 +120,7 @@ class Session(Reader, Handle):
         failures = 0
         while written is None and put.doubt.since and (left := put.doubt.since + self._ttl - now()) > 0:
             try:
+                self._home.check()
                 [written] = self._gateways.run(put.send(left))
             except errors.EvenkeelError as error:
                 if self._gateways._closed or not isinstance(error, errors._PASSING):
@@ -203,6 +204,9 @@ class Session(Reader, Handle):
         done: Callable[[list[Held], list[Held], float], object],
     ) -> bool:
         """Reports each part that has succeeded to `done`. Returns whether another attempt could do more."""
+        if not self._home.is_here:
+            # A greenlet lives on in a forked child.
+            return False
         deadline = now() + timeout
         failures = []
 
