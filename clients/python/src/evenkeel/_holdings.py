@@ -8,7 +8,7 @@ from typing import Protocol
 
 from evenkeel import errors
 from evenkeel._calls import backoff
-from evenkeel._home import Lost
+from evenkeel._home import Home, Lost
 from evenkeel._threads import spawn
 
 _log = logging.getLogger("evenkeel")
@@ -78,8 +78,10 @@ class Holdings:
         Time is no reason to give up, because no TTL runs in an outage. After a refusal, the lease is gone or expires.
         """
         this, failures = object(), 0
+        # A greenlet lives on in a forked child.
+        home = Home("release")
         try:
-            while _is_unanswered(step) and not self._has_given_up:
+            while home.is_here and _is_unanswered(step) and not self._has_given_up:
                 self._overdue.add(this)
                 if not failures and len(self._overdue) > _OVERDUE_MAX:
                     _log.warning("too many releases are waiting for the cluster, so one is left to expire")

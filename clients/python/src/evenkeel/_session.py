@@ -158,7 +158,7 @@ class Session(Reader, Handle):
             self._gateways.holdings.persist(send)
         else:
             until = now() + self._ttl
-            while not self._gateways._closed and (not self.lost.is_set() or now() < until):
+            while self._home.is_here and not self._gateways._closed and (not self.lost.is_set() or now() < until):
                 with suppress(errors.EvenkeelError):
                     send()
                 if written or put.doubt.since is None:
@@ -249,6 +249,9 @@ class Session(Reader, Handle):
         done: Callable[[list[Held], list[Held], float], object],
     ) -> list[errors.EvenkeelError]:
         """Reports each part that has succeeded to `done`, and returns the errors of the others."""
+        if not self._home.is_here:
+            # A greenlet lives on in a forked child.
+            return []
         deadline = now() + timeout
         failures: list[errors.EvenkeelError] = []
 
