@@ -61,6 +61,9 @@ class Processes:
         assert self._running[name].wait(WAIT_SECONDS) == 0, f"{name} has not stopped cleanly"
         del self._running[name]
 
+    def send_signal(self, name, number):
+        self._running[name].send_signal(number)
+
     def check(self):
         for name, process in self._running.items():
             assert process.poll() is None, f"{name} has exited with {process.returncode}"

@@ -4,6 +4,7 @@ Only the file's addresses and paths are changed. The callers use a name other th
 """
 
 import asyncio
+import csv
 import http.client
 import http.server
 import itertools
@@ -12,6 +13,7 @@ import os
 import re
 import resource
 import shutil
+import signal
 import socket
 import ssl
 import struct
@@ -21,7 +23,7 @@ import tempfile
 import threading
 import time
 from collections import Counter
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
 
 from local_processes import ENVIRONMENT, WAIT_SECONDS, Processes, until
@@ -88,6 +90,9 @@ class Site:
             folders = "".join(f"{kind}_temp_path {file}.{kind};" for kind in kinds)
             main = f"daemon off; master_process off; pid {file}.pid; {named_settings}"
             text = f"{main}\nhttp {{ access_log off; {folders}\n{text}}}"
+        else:
+            # Debian's main file has such a socket too.
+            text = f"global\n    stats socket {self.root}/proxy.socket\n{text}"
         file.write_text(text)
         self.processes.start("proxy", [program, *(["-e", "stderr", "-c"] if self.proxy == "nginx" else ["-db", "-f"]), file])
 
@@ -99,6 +104,14 @@ class Site:
         until("the proxy to listen", listens)
         yield
         self.processes.kill("proxy")
+
+    def haproxy_retries(self):
+        """How often HAProxy has given up a connection to a gateway's gRPC port, and tried another."""
+        with socket.socket(socket.AF_UNIX) as connection:
+            connection.connect(str(self.root / "proxy.socket"))
+            connection.sendall(b"show stat\n")
+            rows = {(row["# pxname"], row["svname"]): row for row in csv.DictReader(connection.makefile())}
+        return sum(int(rows["evenkeel_grpc", "BACKEND"][column]) for column in ("wretr", "wredis"))
 
     def http(self):
         """A connection that fails, instead of connecting again, once the proxy has closed it."""
@@ -255,6 +268,36 @@ def a_slow_handshake_fails_no_request(site):
     return f"a request outlasts a TLS handshake of {SLOW_HANDSHAKE_SECONDS} s"
 
 
+def an_abandoned_handshake_holds_up_no_call(site):
+    """Callers hang up while the gateways hang, so that the proxy is left with connections that are not established."""
+
+    def signal_gateways(number):
+        for node in range(3):
+            site.processes.send_signal(f"broker-{node}", number)
+
+    async def connect(cleanup):
+        return [await cleanup.enter_async_context(grpc_connection(site)) for _ in range(12)]
+
+    async def check():
+        signal_gateways(signal.SIGSTOP)
+        for _ in range(4):
+            async with AsyncExitStack() as cleanup:
+                for connection in await connect(cleanup):
+                    connection.call("Put", "key", "v")
+                await asyncio.sleep(0.05)
+        signal_gateways(signal.SIGCONT)
+        async with AsyncExitStack() as cleanup:
+            # A watch keeps its connection, so together they take all that the proxy has.
+            for _ in range(3):
+                watches = [connection.begin("Watch", "key") for connection in await connect(cleanup)]
+                await asyncio.wait_for(asyncio.gather(*watches), WAIT_SECONDS)
+
+    with site.cluster():
+        asyncio.run(check())
+        assert site.haproxy_retries() == 0, "calls have waited for a connection whose handshake never ends"
+    return "no call waits for a handshake that its first caller has abandoned"
+
+
 def a_rolling_restart_fails_no_request(site):
     """Each writer has its own key, whose version must be the number of its writes."""
     over, ledger, failures = threading.Event(), Counter(), []
@@ -369,8 +412,11 @@ SHARED_CHECKS = [
     a_client_with_all_watches_still_writes,
     all_connections_are_served,
 ]
-# nginx.conf says why it cannot wait for a slow handshake.
-CHECKS = {"nginx": SHARED_CHECKS, "haproxy": [a_slow_handshake_fails_no_request, *SHARED_CHECKS]}
+# nginx.conf says why it cannot wait for a slow handshake. It closes the connection of a call that is abandoned.
+CHECKS = {
+    "nginx": SHARED_CHECKS,
+    "haproxy": [a_slow_handshake_fails_no_request, an_abandoned_handshake_holds_up_no_call, *SHARED_CHECKS],
+}
 
 
 def main(binary, proxy, names):
