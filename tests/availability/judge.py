@@ -15,6 +15,8 @@ RECOVERY_SECONDS = 5
 RECOVERY_WINDOW = 2
 # A client leaves a silent machine after about 0.6 s. Behind a proxy, its first new stream may lead there again.
 SILENCE_SECONDS_MAX = 1.2
+# Later calls may be delayed by the machine's return instead.
+SILENCE_WINDOW = 5
 CONTROL_MEDIAN_MAX = 0.2
 # Signs of a machine that lacks CPU. See `machine.Interval`.
 LATENESS_MAX = 0.4
@@ -93,7 +95,8 @@ def _commonest_error(calls):
 def own_failures(busy, terms, deadline):
     """What a client must achieve whatever the control has seen, if it gets enough CPU."""
     found = ["lost its lock"] if busy.lost_lock else []
-    longest = max((call.took for call in busy.calls if call.partition in terms.unaffected), default=0)
+    early = [call for call in busy.calls if call.start < terms.last_fault + SILENCE_WINDOW]
+    longest = max((call.took for call in early if call.partition in terms.unaffected), default=0)
     if deadline == DEFAULT_DEADLINE and longest > SILENCE_SECONDS_MAX:
         found.append(f"the silent machine delayed a call to a partition with a leader by {longest:.1f} s")
     return found

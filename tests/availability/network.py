@@ -2,6 +2,7 @@
 
 import asyncio
 import ctypes
+import json
 import os
 import subprocess
 import time
@@ -44,6 +45,13 @@ async def limited_link(address, bytes_per_second):
     finally:
         await _configure(["tc", "-batch", "-"], ["qdisc del dev lo root"])
         await _configure(["ip", "-batch", "-"], ["link set lo mtu 65536 gso_max_segs 65535"])
+
+
+async def bytes_uploaded():
+    """How much the limited link has carried to its address."""
+    show = ["tc", "-json", "-statistics", "qdisc", "show", "dev", "lo"]
+    queues = json.loads(await asyncio.to_thread(subprocess.check_output, show))
+    return sum(queue["bytes"] for queue in queues if queue.get("parent") == "1:1")
 
 
 async def _configure(command, lines):

@@ -5,7 +5,7 @@ import itertools
 import time
 
 from judge import DEFAULT_DEADLINE
-from network import limited_link
+from network import bytes_uploaded, limited_link
 from processes import require
 from recovery_judge import Backlog, Burst, Outcome, allowed_drain
 from service import OVERDUE_SECONDS
@@ -83,7 +83,7 @@ async def _slow_link(writer, value_bytes):
     capacity = LINK_EFFICIENCY * LINK_BYTES_PER_SECOND / (value_bytes + PUT_OVERHEAD_BYTES)
     async with limited_link(writer.cluster.address, LINK_BYTES_PER_SECOND):
         backlog = await _steady_load(writer, capacity, 0.6, value_bytes, _pause)
-    require(backlog.drained_after is None or backlog.drained_after > OUTAGE_SECONDS, "the link to limit the client")
+        require(await bytes_uploaded() >= backlog.outcome.ok * value_bytes, "the puts to cross the slow link")
     return backlog
 
 

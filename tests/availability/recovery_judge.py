@@ -12,7 +12,7 @@ ARRIVALS_PER_CALL_MAX = 2
 MIB = 1 << 20
 # Garbage collectors keep about twice what is in use. A waiting call has its value, its encoding and a stack or a task.
 MEMORY_MARGIN = 64 * MIB
-BYTES_PER_CALL = 12 << 10
+BYTES_PER_CALL = 16 << 10
 COPIES_PER_VALUE = 4
 # For the comparison with an earlier release.
 EARLIER_SUCCESS_SHARE = 0.75

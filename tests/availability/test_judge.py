@@ -65,7 +65,7 @@ class Judging(unittest.TestCase):
 
     def test_a_silent_machine_may_hold_up_only_its_own_partition(self):
         terms = replace(TERMS, unaffected=(1,))
-        prompt = Observation([Call(2, 0.7, partition=1), Call(2, 3, partition=2)])
+        prompt = Observation([Call(2, 0.7, partition=1), Call(2, 3, partition=2), Call(14, 2, partition=1)])
         self.assertEqual(own_failures(prompt, terms, DEFAULT_DEADLINE), [])
         [found] = own_failures(Observation([Call(2, 2, partition=1)]), terms, DEFAULT_DEADLINE)
         self.assertIn("silent machine", found)
