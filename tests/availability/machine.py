@@ -10,6 +10,9 @@ from pathlib import Path
 TICK_SECONDS = 0.1
 TICKS_PER_INTERVAL = 10
 CLOCK_TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
+# Fields of /proc/PID/stat, counted from the one after the name.
+_PARENT = slice(1, 2)
+_CPU_TICKS = slice(11, 15)
 
 
 @dataclass(frozen=True)
@@ -53,24 +56,34 @@ def _oversleep():
 
 
 class _Usage:
-    """The kernel's counters at one moment. The run is this process and its children, which have none of their own."""
+    """The kernel's counters at one moment. The run is this process and its children."""
 
     def __init__(self):
-        self.at = time.monotonic()
-        user, nice, system, _idle, _iowait, _irq, _softirq, steal = map(int, _words(Path("/proc/stat"))[1:9])
-        foreign_ticks = user + nice + system + steal
+        children = [process for process in Path("/proc").glob("[0-9]*") if _stat(process, _PARENT) == os.getpid()]
+        # These are read in quick succession, because whatever happens in between would count for the wrong side.
+        while True:
+            ours = os.times()
+            self.at = time.monotonic()
+            user, nice, system, _idle, _iowait, _irq, _softirq, steal = map(int, _words(Path("/proc/stat"))[1:9])
+            ticks = user + nice + system + steal - sum(_stat(child, _CPU_TICKS) for child in children)
+            # Otherwise a child has ended meanwhile, and its time may be in neither number.
+            if os.times()[2:4] == ours[2:4]:
+                break
+        self.foreign_seconds = ticks / CLOCK_TICKS_PER_SECOND - sum(ours[:4])
         # For each of the run's threads, the seconds for which it has waited for a core.
         self.waits = {}
-        for process in Path("/proc").glob("[0-9]*"):
-            # Processes and threads end at any time.
+        for process in (Path("/proc/self"), *children):
             with suppress(OSError):
-                fields = (process / "stat").read_bytes().rpartition(b")")[2].split()
-                if os.getpid() in (int(process.name), int(fields[1])):
-                    # Its own user and system time, and that of its children which have ended.
-                    foreign_ticks -= sum(map(int, fields[11:15]))
-                    for thread in (process / "task").iterdir():
-                        self.waits[thread.name] = int(_words(thread / "schedstat")[1]) / 1e9
-        self.foreign_seconds = foreign_ticks / CLOCK_TICKS_PER_SECOND
+                for thread in (process / "task").iterdir():
+                    self.waits[thread.name] = int(_words(thread / "schedstat")[1]) / 1e9
+
+
+def _stat(process, fields):
+    """The sum of those fields, or 0 if the process has ended."""
+    try:
+        return sum(map(int, (process / "stat").read_bytes().rpartition(b")")[2].split()[fields]))
+    except OSError:
+        return 0
 
 
 def _words(file):
