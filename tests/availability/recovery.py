@@ -19,7 +19,8 @@ VALUE_BYTES = 200
 # Capacity is measured with so many groups of puts in flight.
 GROUPS = 8
 GROUP_PUTS = 128
-WARM_UP_SECONDS = 1
+# The JVM compiles meanwhile.
+WARM_UP_SECONDS = 2
 MEASURED_SECONDS = 2
 LINK_BYTES_PER_SECOND = 10_000_000 // 8
 # What TCP, TLS and HTTP/2 leave of a link, and what a put needs besides its value.
@@ -135,6 +136,8 @@ class Writer:
         connected = await self._program.ask("connect", client, self.cluster.address, deadline * 1000)
         self._program.require_running()
         require(connected.outcome == "ok", f"a client: {connected.message}")
+        first = await self._program.ask("put", client, "first")
+        require(first.outcome == "ok", f"a first put: {first.message}")
 
     async def measure_capacity(self):
         """The puts a second that the client and the servers manage together, with a bounded number in flight."""
@@ -157,8 +160,6 @@ class Writer:
         """Opens the client that is judged."""
         self._value_bytes = value_bytes
         await self._connect("judged", deadline)
-        first = await self._program.ask("put", "judged", "first")
-        require(first.outcome == "ok", f"a first put: {first.message}")
         # Each is (when it began, its request). Those before `_oldest` have ended.
         self._groups = []
         self._oldest = 0
