@@ -16,6 +16,7 @@ import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
 
 /** Makes the calls of the availability matrix through the Java client. The protocol is in ../README.md. */
+@SuppressWarnings("DefaultPackage") // It is a program of one file.
 public final class Load {
   private Load() {}
 
