@@ -5,7 +5,7 @@ import itertools
 import time
 
 from judge import DEFAULT_DEADLINE
-from network import limited_link
+from network import bytes_uploaded, limited_link
 from processes import require
 from recovery_judge import Backlog, Burst, Outcome, allowed_drain
 from service import OVERDUE_SECONDS
@@ -19,7 +19,8 @@ VALUE_BYTES = 200
 # Capacity is measured with so many groups of puts in flight.
 GROUPS = 8
 GROUP_PUTS = 128
-WARM_UP_SECONDS = 1
+# The JVM compiles meanwhile.
+WARM_UP_SECONDS = 2
 MEASURED_SECONDS = 2
 LINK_BYTES_PER_SECOND = 10_000_000 // 8
 # What TCP, TLS and HTTP/2 leave of a link, and what a put needs besides its value.
@@ -83,7 +84,7 @@ async def _slow_link(writer, value_bytes):
     capacity = LINK_EFFICIENCY * LINK_BYTES_PER_SECOND / (value_bytes + PUT_OVERHEAD_BYTES)
     async with limited_link(writer.cluster.address, LINK_BYTES_PER_SECOND):
         backlog = await _steady_load(writer, capacity, 0.6, value_bytes, _pause)
-    require(backlog.drained_after is None or backlog.drained_after > OUTAGE_SECONDS, "the link to limit the client")
+        require(await bytes_uploaded() >= backlog.outcome.ok * value_bytes, "the puts to cross the slow link")
     return backlog
 
 
@@ -135,6 +136,8 @@ class Writer:
         connected = await self._program.ask("connect", client, self.cluster.address, deadline * 1000)
         self._program.require_running()
         require(connected.outcome == "ok", f"a client: {connected.message}")
+        first = await self._program.ask("put", client, "first")
+        require(first.outcome == "ok", f"a first put: {first.message}")
 
     async def measure_capacity(self):
         """The puts a second that the client and the servers manage together, with a bounded number in flight."""
@@ -157,8 +160,6 @@ class Writer:
         """Opens the client that is judged."""
         self._value_bytes = value_bytes
         await self._connect("judged", deadline)
-        first = await self._program.ask("put", "judged", "first")
-        require(first.outcome == "ok", f"a first put: {first.message}")
         # Each is (when it began, its request). Those before `_oldest` have ended.
         self._groups = []
         self._oldest = 0
