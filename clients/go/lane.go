@@ -18,8 +18,8 @@ const (
 	overtakenMax = 200 * time.Millisecond
 	// Once single calls have had no response for this long, plus a round trip, the stream checks the gateway for them.
 	checkAfter = 100 * time.Millisecond
-	// A stream that has not opened after this long is closed, and so is a silent one that has no requests.
-	openingMax = 5 * time.Second
+	// A stream without requests is closed once it has been silent for this long.
+	uselessSilenceMax = 5 * time.Second
 	// While streams do not open, the time between two of them doubles up to this.
 	openingIntervalMax = 4 * time.Second
 	// The pause between streams that fail stops growing at that of a call with so many failures.
@@ -203,12 +203,14 @@ func (w *lane) received(s *requestStream, message *v3.StreamedResponses, now tim
 	}
 }
 
-// ended takes the end of a stream that the lane has not closed. The failure says nothing of the requests that were sent.
+// ended takes the end of a stream that the lane has not closed.
 func (w *lane) ended(s *requestStream, f *failure, now time.Duration) {
 	if !slices.Contains(w.streams, s) {
 		return
 	}
 	wasWanted := s == w.current || !s.isOpen
+	// A gateway that ends a stream has first answered all that it has started, unless the client has read nothing.
+	w.queue.takeBack(s, !f.fromEvenkeel || f.reason == "ANSWERS_UNTAKEN")
 	w.closeAll(func(other *requestStream) bool { return other == s })
 	if !s.isOpen && w.current == nil {
 		// A dead gateway says less than one that has refused.
@@ -239,7 +241,7 @@ func (w *lane) closeAll(isDone func(*requestStream) bool) {
 			return false
 		}
 		s.cancel()
-		w.queue.takeBack(s)
+		w.queue.takeBack(s, true)
 		if s == w.current {
 			w.current = nil
 		}
@@ -290,7 +292,8 @@ func (w *lane) tick(now time.Duration) bool {
 func (w *lane) isSpent(s *requestStream, now time.Duration) bool {
 	switch {
 	case s.owes():
-		return s.silence >= openingMax
+		// The oldest has the connection on which single calls wait, so it stays until it is overtaken.
+		return s.silence >= w.silenceBound()+uselessSilenceMax && (s != w.streams[0] || w.singles == 0)
 	case s == w.current:
 		return !s.wasUsed && (now >= s.replaceAt || s.home != w.home()) && w.queue.requests.Len() == 0
 	}

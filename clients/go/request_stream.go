@@ -77,7 +77,7 @@ type streamedRequest struct {
 	stream *requestStream
 	tag    uint64
 	sentAt time.Duration
-	// wasLost means that it was sent on a stream that has ended without its response.
+	// wasLost means that it was sent on a stream that has ended without its response, and may have been applied.
 	wasLost  bool
 	response *v3.StreamedResponse
 	failure  *failure
@@ -112,11 +112,11 @@ func (q *requestQueue) remove(r *streamedRequest) {
 }
 
 // takeBack puts the requests of a stream that has ended before all others, in the order in which they were sent.
-func (q *requestQueue) takeBack(s *requestStream) {
+func (q *requestQueue) takeBack(s *requestStream, mayBeApplied bool) {
 	for _, tag := range slices.Backward(slices.Sorted(maps.Keys(s.waiting))) {
 		r := s.waiting[tag]
 		r.stream = nil
-		r.wasLost = true
+		r.wasLost = r.wasLost || mayBeApplied
 		r.queued = q.requests.PushFront(r)
 		q.bytes += r.size
 	}

@@ -32,9 +32,10 @@ def fields(message):
                 return number
 
     while at < len(message):
-        key, value = read_varint(), read_varint()
-        assert key & 7 in (0, 2)
-        if key & 7 == 2:
+        key = read_varint()
+        # A fixed64, a varint, or a length.
+        value = 8 if key & 7 == 1 else read_varint()
+        if key & 7:
             value, at = message[at : at + value], at + value
         yield key >> 3, value
 

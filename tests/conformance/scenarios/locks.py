@@ -1,8 +1,8 @@
 """What pool locks, key locks and leaderships have in common, and their fences."""
 
 import asyncio
-from itertools import islice
 
+import streamed
 from processes import until
 from proxy import DISCONNECT, HOLD
 from stage import LONG_TTL_MS, OUTAGE_SECONDS, SHORT_TIMEOUT_MS, TTL_MS, outlast_ttl, scenario, scenario_for
@@ -222,19 +222,6 @@ async def what_a_fenced_client_opens_keeps_its_fence(stage, take):
     assert await stage.cluster.get(key) == "in time"
 
 
-def fields_of(message):
-    """The last value of each field of a protobuf message."""
-
-    def varint():
-        byte = next(rest)
-        return byte if byte < 128 else byte - 128 + (varint() << 7)
-
-    rest, fields = iter(message), {}
-    for tag in rest:
-        fields[tag >> 3] = varint() if tag & 7 == 0 else bytes(islice(rest, 8 if tag & 7 == 1 else varint()))
-    return fields
-
-
 @scenario
 async def each_attempt_at_a_key_lock_has_a_new_client_id(stage):
     """A copy of the process, restored from a snapshot, has every id that was used before."""
@@ -243,7 +230,11 @@ async def each_attempt_at_a_key_lock_has_a_new_client_id(stage):
     await client.increment(key=keys[0])
     for key, take in zip(keys[1:], (key_lock, election, key_lock), strict=True):
         await take(client, key)
-    writes = [exchange.request for exchange in proxy.exchanges if exchange.path.endswith("/Write")]
-    # A request follows five bytes of framing. Its second field is the request id, whose first is the client id.
-    ids = [next(fields_of(fields_of(write[5:])[2])[1] for write in writes if key.encode() in write) for key in keys]
+    # The request id is the second field of a call, and the third on a stream. Its own first is the client id.
+    writes = [(2, one.request[streamed.PREFIX_BYTES :]) for one in proxy.exchanges if one.path.endswith("/Write")]
+    writes += [(3, request) for one in proxy.shared_streams() for request in one.shared.requests.values()]
+    request_ids = [
+        next(dict(streamed.fields(write))[number] for number, write in writes if key.encode() in write) for key in keys
+    ]
+    ids = [dict(streamed.fields(request_id))[1] for request_id in request_ids]
     assert len(set(ids)) == len(keys), ids

@@ -302,7 +302,7 @@ async fn a_stream_that_one_partition_has_filled_takes_the_requests_of_another() 
     let other = (1..9u8).find(|key| partition_of(&[*key], 2) != partition_of(&[0], 2)).unwrap();
     // As if a slow broker had them.
     stream.results.writes.load.begin(STREAM_BYTES_MAX);
-    stream.results.partition_loads.begin(Claim::new(partition_of(&[0], 2), STREAM_BYTES_MAX));
+    stream.results.partition_loads.begin(Claim::new(partition_of(&[0], 2), STREAM_BYTES_MAX, Instant::now()));
     let refusals = stream.ask(vec![write_with_timeout(1, 0), write_with_timeout(2, other)]).await;
     assert_eq!(refusals, [(1, "TOO_MANY_IN_FLIGHT".to_owned())]);
     assert_eq!(stream.results.writes.replaying(), 1);
