@@ -101,6 +101,10 @@ class Stage:
     async def language(self):
         return await self._root.language()
 
+    async def require_paced_client(self):
+        if await self.language() != "go":
+            raise Unsupported("this client repeats late attempts")
+
     async def proxied_client(self, **options):
         proxy = await self.proxy()
         return await self.client(proxy.address, **options), proxy
