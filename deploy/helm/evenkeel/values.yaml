@@ -85,9 +85,9 @@ broker:
     requests: { cpu: "1", memory: 1Gi }
     limits: { memory: 2Gi }
   # Keys from `evenkeel broker --help` beyond those that the chart sets, by section.
-  # Example: { limits: { threads: 4 }, exporters: [{ name: files, kind: json-lines, directory: /var/lib/evenkeel/exports, files_max: 2 }] }
-  # These files share the volume with the data: over time, each broker has files_max files of 64 MiB for every
-  # partition.
+  # Example: { limits: { threads: 4 }, exporters: [{ name: files, kind: json-lines, directory: /var/lib/evenkeel/exports }] }
+  # These files share the volume with the data: remove them once they are collected. A broker removes the oldest
+  # when the volume is nearly full, and health then warns.
   settings: {}
   # ConfigMap whose ca.crt is the CA for exporters' https receivers. In the exporter's settings, refer
   # to it with ca_file: /etc/evenkeel/exporters/ca.crt

@@ -132,7 +132,6 @@ fn exporters(folder: &Path, url: &str) -> toml::Value {
     files.insert("kind".to_owned(), "json-lines".into());
     files.insert("directory".to_owned(), folder.display().to_string().into());
     files.insert("file_bytes_max".to_owned(), 8_192.into());
-    files.insert("files_max".to_owned(), 0.into());
     let mut hook = Table::new();
     hook.insert("name".to_owned(), "hook".into());
     hook.insert("kind".to_owned(), "http".into());
@@ -357,18 +356,47 @@ async fn a_backlog_outlasts_the_limits_of_retention() {
     arrived("the backlog", &acknowledged, &received, folder.path()).await;
 }
 
+/// From broker 0's next start, its disk counts as nearly full, but still takes the system group's writes.
+fn make_disk_nearly_full(cluster: &Cluster) {
+    let free = rustix::fs::statvfs(cluster.config_file(0)).map(|disk| disk.f_bavail * disk.f_frsize).unwrap();
+    let mut config: Table = std::fs::read_to_string(cluster.config_file(0)).unwrap().parse().unwrap();
+    let free_bytes_min = i64::try_from((2 * free).min(1 << 40)).unwrap();
+    config["data"].as_table_mut().unwrap().insert("free_bytes_min".to_owned(), free_bytes_min.into());
+    std::fs::write(cluster.config_file(0), config.to_string()).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn files_stay_until_the_disk_is_nearly_full_and_then_health_warns() {
+    const FILES: usize = 20;
+    let ((_, url), folder) = (Received::listen().await, tempfile::tempdir().unwrap());
+    let mut cluster =
+        Cluster::start(Spec::new(1, 1).broker("exporters", exporters(folder.path(), &url))).await;
+    let until_files = async |count: usize| {
+        wait_until("the number of files", async || {
+            let found = folder.path().join("broker-0/partition-1").read_dir().map_or(0, Iterator::count);
+            if found == count { Ok(()) } else { Err(format!("{found} instead of {count}")) }
+        })
+        .await;
+    };
+    for count in 1..=FILES {
+        // Each fills a file.
+        cluster.client().put("k", "v".repeat(8_192), None).await.unwrap();
+        until_files(count).await;
+    }
+    cluster.stop(0).await;
+    make_disk_nearly_full(&cluster);
+    cluster.restart(0);
+    until_printed(&cluster, "health", r#"partition 1 that exporter "files""#).await;
+    until_files(1).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backlog_without_disk_space_becomes_a_reported_gap() {
     let ((received, url), folder) = (Received::listen().await, tempfile::tempdir().unwrap());
     let (mut cluster, acknowledged) = with_backlog(folder.path(), &url).await;
     let last = *acknowledged[&1].last().unwrap();
     cluster.kill(0);
-    // From now on the disk counts as nearly full, but still takes the system group's writes.
-    let free = rustix::fs::statvfs(cluster.config_file(0)).map(|disk| disk.f_bavail * disk.f_frsize).unwrap();
-    let mut config: Table = std::fs::read_to_string(cluster.config_file(0)).unwrap().parse().unwrap();
-    let free_bytes_min = i64::try_from((2 * free).min(1 << 40)).unwrap();
-    config["data"].as_table_mut().unwrap().insert("free_bytes_min".to_owned(), free_bytes_min.into());
-    std::fs::write(cluster.config_file(0), config.to_string()).unwrap();
+    make_disk_nearly_full(&cluster);
     cluster.restart(0);
     until_printed(&cluster, "health -o json", "EXPORT_GAP").await;
     tell(&cluster, "resume", &[]).await;

@@ -105,6 +105,7 @@ impl Broker {
         let (free_space, store) = (parts.free_space.clone(), parts.storage.store.clone());
         let exporting = parts.exporting.clone();
         tasks.spawn(exporting.clone().restrict_files());
+        tasks.spawn(exporting.clone().bound_files(free_space.clone()));
         tasks.spawn(
             Retention::new(options, exporting, status.clone(), store.clone(), free_space.clone()).run(),
         );

@@ -37,8 +37,8 @@ pub struct ExporterOptions {
     /// JSON Lines: a file is rotated at this size.
     #[serde(default = "file_bytes_max_default")]
     pub file_bytes_max: u64,
-    /// JSON Lines: files kept per partition; 0 keeps all.
-    #[serde(default = "files_max_default")]
+    /// JSON Lines: files kept per partition; 0 keeps all while the disk has space.
+    #[serde(default)]
     pub files_max: u32,
     /// HTTP: the URL to post to.
     #[serde(default)]
@@ -119,10 +119,6 @@ pub enum ExporterKind {
 
 fn file_bytes_max_default() -> u64 {
     64 << 20
-}
-
-fn files_max_default() -> u32 {
-    16
 }
 
 fn request_timeout_default() -> Duration {

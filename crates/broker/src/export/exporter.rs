@@ -10,13 +10,13 @@
 //!
 //! [`LeaderScope`]: crate::replica::leader_scope::LeaderScope
 
+mod files;
 mod handover;
 mod partition;
 mod sink;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,7 +32,6 @@ use tokio::time::{Instant, sleep};
 pub use self::handover::Children;
 use self::sink::SharedFiles;
 use super::http::HttpExport;
-use super::json_lines::restrict_existing;
 use crate::change_feed::ChangeFeeds;
 use crate::config::exporters::ExporterOptions;
 use crate::metric_definitions as metric;
@@ -68,7 +67,7 @@ struct Inner {
     retry_at: Mutex<BTreeMap<String, Instant>>,
     /// The exporters' positions in the partitions led here.
     reached: Mutex<BTreeMap<(PartitionId, String), Position>>,
-    /// When each exporter last skipped changes of a partition here.
+    /// When each exporter last skipped changes of a partition here, or lost one of its files.
     skipped_at: Mutex<BTreeMap<(PartitionId, String), Instant>>,
 }
 
@@ -110,19 +109,6 @@ impl Exporting {
             reached: Mutex::default(),
             skipped_at: Mutex::default(),
         })))
-    }
-
-    /// Makes the files of earlier runs private. A broker that leads nothing opens none of them.
-    pub async fn restrict_files(self) {
-        for exporter in self.0.exporters.iter().filter(|exporter| !exporter.directory.is_empty()) {
-            let directory = PathBuf::from(&exporter.directory);
-            if let Ok(Err(error)) = self.0.offload.run(move || restrict_existing(&directory)).await {
-                tracing::warn!(
-                    exporter = exporter.name.as_str(),
-                    "exported files may not be private: {error}"
-                );
-            }
-        }
     }
 
     /// Whether there is anything to do.

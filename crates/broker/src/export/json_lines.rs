@@ -3,8 +3,9 @@
 //! which the files were written.
 //!
 //! A batch is synced before its position counts as exported. A crash may leave a partial line, which is
-//! truncated before the batch is written again. Full files are rotated, and beyond `files_max` the oldest is
-//! removed. If another program removes the current file, a new one is started.
+//! truncated before the batch is written again. Full files are rotated. They stay until a collector removes them,
+//! [the disk needs their space](super::file_space), or `files_max` is set and exceeded. If another program removes
+//! the current file, a new one is started.
 //!
 //! Only the broker's user can read the files. If `DIRECTORY` has the setgid bit, its group can too, unless the umask
 //! forbids that: the bit is how an operator, or Kubernetes' `fsGroup`, shares a directory.
@@ -42,7 +43,7 @@ impl JsonLines {
         // One that exists keeps its mode, since it may hold other programs' files.
         DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
         let allowed = allowed_bits(directory)?;
-        let of_broker = directory.join(format!("broker-{node}"));
+        let of_broker = broker_directory(directory, node);
         let directory = of_broker.join(format!("partition-{partition}"));
         DirBuilder::new().recursive(true).mode(allowed & 0o750).create(&directory)?;
         restrict(&of_broker, allowed)?;
@@ -50,7 +51,7 @@ impl JsonLines {
         let file_bytes_max = options.file_bytes_max;
         let mut this =
             Self { directory, file_mode: allowed & 0o640, file_bytes_max, files_max, current: None };
-        if let Some(newest) = this.files()?.pop() {
+        if let Some(newest) = files_in(&this.directory)?.pop() {
             let mut file = OpenOptions::new().read(true).append(true).open(newest)?;
             let whole = end_of_last_line(&mut file)?;
             file.set_len(whole)?;
@@ -77,7 +78,7 @@ impl JsonLines {
     }
 
     fn begin_file(&mut self, batch: &Batch) -> io::Result<()> {
-        let newest = self.files()?.pop().and_then(|path| number_of(&path));
+        let newest = files_in(&self.directory)?.pop().and_then(|path| number_of(&path));
         // After a jump back to an older position, the new file still comes after those that are there.
         let number = newest.map_or(batch.first.0, |newest| batch.first.0.max(newest.saturating_add(1)));
         let path = self.directory.join(file_name(number));
@@ -85,26 +86,36 @@ impl JsonLines {
         let file = OpenOptions::new().append(true).create_new(true).mode(self.file_mode).open(path)?;
         File::open(&self.directory)?.sync_all()?;
         self.current = Some((file, 0));
-        let files = self.files()?;
+        let files = files_in(&self.directory)?;
         let surplus = if self.files_max == 0 { 0 } else { files.len().saturating_sub(self.files_max) };
         for oldest in &files[..surplus] {
             std::fs::remove_file(oldest)?;
         }
         Ok(())
     }
+}
 
-    /// This exporter's files, oldest first.
-    fn files(&self) -> io::Result<Vec<PathBuf>> {
-        let mut files = Vec::new();
-        for entry in std::fs::read_dir(&self.directory)? {
-            let path = entry?.path();
-            if number_of(&path).is_some() {
-                files.push(path);
-            }
+/// Where one broker's files are, below an exporter's directory.
+pub fn broker_directory(directory: &Path, node: NodeId) -> PathBuf {
+    directory.join(format!("broker-{node}"))
+}
+
+/// `None` for a directory that is not named as a partition's is.
+pub fn partition_of(directory: &Path) -> Option<PartitionId> {
+    directory.file_name()?.to_str()?.strip_prefix("partition-")?.parse().ok().map(PartitionId)
+}
+
+/// Our files in a partition's directory, oldest first.
+pub fn files_in(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for entry in std::fs::read_dir(directory)? {
+        let path = entry?.path();
+        if number_of(&path).is_some() {
+            files.push(path);
         }
-        files.sort();
-        Ok(files)
     }
+    files.sort();
+    Ok(files)
 }
 
 /// Closes the directories that an earlier release has left open, also those of brokers that export nothing now.
@@ -147,7 +158,7 @@ fn file_name(number: u64) -> String {
 }
 
 /// `None` for a file that is not named as ours are.
-fn number_of(path: &Path) -> Option<u64> {
+pub fn number_of(path: &Path) -> Option<u64> {
     let number = path.file_stem()?.to_str()?.parse().ok()?;
     (path.file_name()? == file_name(number).as_str()).then_some(number)
 }

@@ -17,11 +17,12 @@ pub(super) fn findings(topology: &Topology) -> Vec<Finding> {
             found.push(Finding::warning(
                 FindingKind::ExportGap,
                 format!(
-                    "broker {node} has dropped changes of {} that exporter {exporter:?} had not exported",
+                    "broker {node} has dropped changes of {} that exporter {exporter:?} had not exported, or whose files were \
+                     not collected",
                     words::groups(&partitions)
                 ),
-                "make the exporter work, and give its receiver a new copy of the records if it gets a gap line; see \
-                 docs/operations/exporters-and-traces.md",
+                "make the exporter work, and remove its files once they are collected. Give its receiver a new copy of the records \
+                 if it gets a gap line or misses a file; see docs/operations/exporters-and-traces.md",
             ));
         }
         if exports.backlog_bytes > 0 {

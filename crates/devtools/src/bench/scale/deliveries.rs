@@ -90,9 +90,7 @@ impl Drop for Watcher {
 /// The section of a broker's configuration that exports to this directory, and keeps every file.
 pub fn exporter_settings(directory: &Path) -> String {
     let directory = toml::Value::from(directory.display().to_string());
-    format!(
-        "\n[[exporters]]\nname = \"bench\"\nkind = \"json-lines\"\ndirectory = {directory}\nfiles_max = 0\n"
-    )
+    format!("\n[[exporters]]\nname = \"bench\"\nkind = \"json-lines\"\ndirectory = {directory}\n")
 }
 
 /// How many acknowledged writes are in none of the exporter's files.
