@@ -31,7 +31,7 @@ use self::parts::{Foundation, Storage};
 use self::wiring::Broker;
 use crate::config::Options;
 use crate::disk::open::open_storage;
-use crate::disk::pin_file;
+use crate::disk::{location, pin_file};
 use crate::error::BrokerError;
 use crate::membership::join::Seeds;
 use crate::metric_definitions;
@@ -82,6 +82,7 @@ async fn bind_and_serve(
         validated.pinned = pin_file::pinned(&options)?;
     }
     let mut security = options.read_files(&validated)?;
+    location::check(&options.data.directory)?;
     if let Some(embedded) = &embedded {
         security = security.sharing(embedded.token_history.clone());
     }

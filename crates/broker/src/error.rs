@@ -25,6 +25,12 @@ pub enum BrokerError {
     Listen { key: &'static str, address: String, source: std::io::Error },
     #[error("data.directory: {0}")]
     DataDirectory(#[from] DataDirectoryError),
+    #[error(
+        "data.directory = {directory:?}: is relative, and no broker has run in {here}, so this may be the wrong working \
+         directory. If this broker has data, set data.directory to the absolute path of that. To begin empty, name an \
+         absolute path too, as with --data-directory {here}"
+    )]
+    RelativeDirectory { directory: String, here: String },
     #[error("{what}. {remedy}")]
     Damaged { what: String, remedy: String },
     #[error(
@@ -171,7 +177,7 @@ impl BrokerError {
             }
             E::Claimed { .. } | E::NotPinned { .. } | E::PinFile { .. } | E::KeepCopy(_) => true,
             E::OtherCluster { .. } | E::JoinRefused { .. } | E::JoinMismatch(_) | E::Duplicate { .. } => true,
-            E::GivenUp { .. } => true,
+            E::GivenUp { .. } | E::RelativeDirectory { .. } => true,
             // A restart would use an empty directory, perhaps on the wrong disk.
             E::Vanished { .. } => true,
             E::Log(error) => matches!(error, OpenWalError::NewerFormat { .. }),

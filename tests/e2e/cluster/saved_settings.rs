@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::Output;
 
 use evenkeel_harness::{ADMIN, Cluster, Secured, Spec, evenkeel, evenkeel_with, shell};
+use evenkeel_protocol::v1::Consistency;
 use serde_json::{Value, json};
 
 const ONE_BROKER: &str = "[cluster]\nreplication_factor = 1\n";
@@ -64,6 +65,32 @@ async fn paths_are_resolved_unless_data_is_at_the_literal_one() {
         assert_eq!(settings["data"]["directory"], written);
         assert!(warnings.contains("exists under exactly this name"), "{warnings}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_relative_data_directory_opens_data_but_never_begins_empty() {
+    let mut cluster = Cluster::start(Spec::new(1, 1)).await;
+    cluster.client().put("k", "v", None).await.unwrap();
+    cluster.stop(0).await;
+    let mut settings: toml::Table = std::fs::read_to_string(cluster.config_file(0)).unwrap().parse().unwrap();
+    settings.remove("data");
+    let elsewhere = tempfile::tempdir().unwrap();
+    let data = elsewhere.path().join("data");
+    std::fs::create_dir(&data).unwrap();
+    for words in ["broker", "broker --data-directory ./data", "broker rebuild --all"] {
+        let output =
+            run_in(elsewhere.path(), settings.to_string(), &[], &format!("{words} --config given")).await;
+        let remedy = format!("--data-directory {}", data.canonicalize().unwrap().display());
+        assert!(output.status.code() == Some(2) && stderr(&output).contains(&remedy), "{words}: {output:?}");
+        assert_eq!(data.read_dir().unwrap().count(), 0, "{words}");
+    }
+
+    let to_root = "../".repeat(std::env::current_dir().unwrap().components().count());
+    let relative = format!("{to_root}{}", cluster.data_directory(0).display());
+    cluster.brokers[0].set("data.directory", relative);
+    cluster.restart(0);
+    let record = cluster.client().get("k", Consistency::Linearizable).await.unwrap();
+    assert_eq!(record.unwrap().value, "v");
 }
 
 #[tokio::test]

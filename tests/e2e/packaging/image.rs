@@ -27,7 +27,7 @@ async fn the_archive_runs_as_its_user_with_a_read_only_root() {
         "command": ["broker"],
         "environment": {
             "EVENKEEL_CLUSTER_REPLICATION_FACTOR": "1",
-            "EVENKEEL_DATA_DIRECTORY": "broker",
+            "EVENKEEL_DATA_DIRECTORY": "/var/lib/evenkeel/broker",
             "EVENKEEL_GATEWAY_ENABLE": "true",
         },
         "volumes": [{"source": "data", "target": "/var/lib/evenkeel"}],

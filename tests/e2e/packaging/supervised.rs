@@ -89,8 +89,11 @@ fn a_gateway_without_brokers_notifies_systemd() {
 fn a_broker_without_quorum_notifies_systemd() {
     let [port, monitoring] = reserve_ports::<2>();
     let brokers = format!("0=127.0.0.1:{port},1=127.0.0.1:1,2=127.0.0.1:2");
+    let data = tempfile::tempdir().unwrap();
     let broker = Supervised::start(&[
         "broker",
+        "--data-directory",
+        data.path().to_str().unwrap(),
         "--cluster-brokers",
         &brokers,
         "--network-port",

@@ -403,7 +403,10 @@ impl Settings for Options {
             "auth.certificate_roles",
             "NAME=ROLES for certificates that name no role; ROLES are metrics, read, write or operate, separated by commas",
         ),
-        ("data.directory", "Directory for the WAL and the state database; one per broker"),
+        (
+            "data.directory",
+            "Directory for the WAL and the state database; one per broker. A broker without data needs an absolute path",
+        ),
         (
             "data.segment_bytes_max",
             "Size at which a WAL segment is closed and the next one started, in bytes",

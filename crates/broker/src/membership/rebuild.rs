@@ -13,6 +13,7 @@ use super::peer_survey::{IntactReplicas, PeerSurvey};
 use crate::config::{Options, Validated};
 use crate::disk::inventory::Inventory;
 use crate::disk::layout::nodes;
+use crate::disk::location;
 use crate::disk::map_cache::known_map;
 use crate::disk::open::{Hosted, hosted, only_replica, storage_options};
 use crate::error::BrokerError;
@@ -78,6 +79,7 @@ fn check_not_only_replica(affected: &Affected, hosted: &Hosted) -> Result<(), Br
 pub(super) fn open_stopped(options: &Options) -> Result<(Validated, DataDirectory, ClusterMap), BrokerError> {
     let validated = options.validate()?;
     let (cluster, directory) = (&options.cluster, &options.data.directory);
+    location::check(directory)?;
     let not_joined = || {
         BrokerError::JoinMismatch(format!(
             "data.directory = {directory}: has no cluster map, so there is nothing to rebuild; start the broker, which fetches it"

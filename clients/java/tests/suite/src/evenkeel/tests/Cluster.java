@@ -88,14 +88,19 @@ public final class Cluster implements AutoCloseable {
               cluster.node_id = %d
               cluster.partitions = %d
               cluster.replication_factor = %d
-              data.directory = 'data-%d'
+              data.directory = '%s'
               network.port = %d
               network.monitoring_port = %d
               raft.lease = '4s'
               transfer.probe_timeout = '5s'
               """
                   .formatted(
-                      node, partitions, brokers, node, ports.get(node), cluster.reservePort()));
+                      node,
+                      partitions,
+                      brokers,
+                      cluster.folder.resolve("data-" + node),
+                      ports.get(node),
+                      cluster.reservePort()));
     }
     try (Client client = cluster.client().timeout(Duration.ofSeconds(3)).build()) {
       until(() -> cluster.isReady(client));
