@@ -56,7 +56,12 @@ async fn files_and_pipes_of_every_format_are_imported() {
         }
     }
     let copy = "evenkeel put a 1 && evenkeel list --positions --output json > in && evenkeel put a 2 && evenkeel import in";
-    assert_eq!(run(&cluster, folder.path(), copy).await.0, 0);
+    let (code, message) = run(&cluster, folder.path(), copy).await;
+    assert!(code == 1 && message.contains("\"a\" with another value; --overwrite"), "{message}");
+    let keep = r#"evenkeel import in --keep-existing | grep '1 of those' && test "$(evenkeel get a)" = 2"#;
+    for line in [keep, "evenkeel import in --overwrite"] {
+        assert_eq!(run(&cluster, folder.path(), line).await.0, 0, "{line}");
+    }
     assert_eq!(take_records(&cluster).await, ["a=1"]);
 }
 

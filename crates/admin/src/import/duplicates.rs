@@ -18,7 +18,7 @@ const KEYS_IN_MEMORY_MAX: usize = 100_000;
 /// A sorted number has 72 bits of the key's hash, then 32 of the line, and then these of the value's hash.
 const VALUE_BITS: u32 = 24;
 const KEY_SHIFT: u32 = VALUE_BITS + u32::BITS;
-const REMEDY: &str = "correct that or --key, or pass --keep-last to import the last value of each key";
+const REMEDY: &str = "correct that or --key, or pass --keep-last to import the last value of each key; from a pipe, add --overwrite";
 
 /// Passes `items` on, and ends with an error if a key has two values. With `keep_last`, it checks nothing.
 pub fn checked(

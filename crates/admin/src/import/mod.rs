@@ -29,7 +29,7 @@ use crate::failure::{EXIT_USAGE, Failure};
 use crate::import::formats::{Reader, Selection};
 use crate::import::item::{Item, Place, ReadError, Scope};
 use crate::import::survey::{Rejection, Survey};
-use crate::import::writers::{Tally, TooLarge, Writers};
+use crate::import::writers::{Existing, Tally, TooLarge, Writers};
 use crate::output::note;
 
 /// An import of one input.
@@ -37,6 +37,7 @@ use crate::output::note;
 pub struct Job {
     pub selection: Selection,
     pub skip_bad: bool,
+    pub existing: Existing,
     pub writers: usize,
     pub bar: ProgressBar,
     pub tally: Arc<Tally>,
@@ -92,7 +93,9 @@ impl Job {
         input: impl Read + Send + 'static,
     ) -> Result<(), Failure> {
         let reader = Reader::new(input, &self.selection).map_err(|error| failure(name, &error, ""))?;
-        let items = duplicates::checked(self.reported(reader), self.selection.keep_last);
+        // The writers cannot tell an earlier value of this input from somebody else's.
+        let keep_last = self.selection.keep_last && self.existing == Existing::Replace;
+        let items = duplicates::checked(self.reported(reader), keep_last);
         self.write(client, name, items).await?;
         self.conclude(name)
     }
@@ -160,7 +163,7 @@ impl Job {
         });
         let (bar, tally) = (self.bar.clone(), Arc::clone(&self.tally));
         let too_large = if self.skip_bad { TooLarge::Skip } else { TooLarge::SuggestSkipping };
-        Writers { count: self.writers, existing: writers::Existing::Replace, too_large, bar, tally }
+        Writers { count: self.writers, existing: self.existing, too_large, bar, tally }
             .write(client, items)
             .await
     }
@@ -221,6 +224,7 @@ mod tests {
         Job {
             selection: Selection { keep_last: true, ..Selection::by_key("id") },
             skip_bad,
+            existing: Existing::Replace,
             writers: 4,
             bar: ProgressBar::hidden(),
             tally: Arc::default(),
@@ -309,6 +313,36 @@ mod tests {
         result.unwrap();
         assert_eq!(counts, [0, 1, 1, 0, 0]);
         assert_eq!(versions(&gateway), [2, 1]);
+    }
+
+    #[tokio::test]
+    async fn a_record_that_differs_stays_unless_it_is_to_be_replaced() {
+        let gateway = FakeGateway::default();
+        let client = gateway.client().await;
+        import(&gateway, "{\"id\":1,\"v\":1}\n").await.0.unwrap();
+        let text = "{\"id\":1,\"v\":2}\n{\"id\":2}\n";
+        let job = |existing| Job { existing, selection: Selection::by_key("id"), ..job(true) };
+        let from_file = job(Existing::Fail).file(&client, file(text).path()).await;
+        for result in [from_file, job(Existing::Fail).stream(&client, "input", text.as_bytes()).await] {
+            let message = result.unwrap_err().message;
+            assert!(message.contains("--overwrite") && message.contains("--keep-existing"), "{message}");
+        }
+        let keeping = job(Existing::Keep);
+        keeping.file(&client, file(text).path()).await.unwrap();
+        assert_eq!(keeping.tally.left_different.load(Relaxed), 1);
+        assert_eq!(versions(&gateway), [1, 1]);
+    }
+
+    #[tokio::test]
+    async fn a_pipe_replaces_its_own_values_only_with_overwrite() {
+        let gateway = FakeGateway::default();
+        let client = gateway.client().await;
+        for existing in [Existing::Fail, Existing::Keep] {
+            let job = Job { existing, ..job(false) };
+            let failure = job.stream(&client, "input", "id,v\n1,a\n1,b\n".as_bytes()).await.unwrap_err();
+            assert!(failure.message.contains("from a pipe, add --overwrite"), "{failure}");
+        }
+        assert_eq!(versions(&gateway), [1]);
     }
 
     #[tokio::test]

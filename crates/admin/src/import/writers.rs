@@ -6,8 +6,8 @@
 //! keeps version 1. Reruns are cheap: once a line turns out to exist, the next ones are read first and
 //! written only if missing.
 //!
-//! A record with another value is updated, whoever wrote it, on condition that it still has the version that
-//! was read.
+//! [`Existing`] decides about a record with another value. It is replaced only on condition that it still has the
+//! version that was read.
 //!
 //! Each key belongs to one writer, which waits for a response before it sends the next write. All writers
 //! share one stream to the cluster.
@@ -245,10 +245,13 @@ impl Writer {
                     tally.leave_different(&line.key);
                     return Ok(());
                 }
-                Some(_) if self.shared.existing == Existing::Fail => {
+                Some(record) if self.shared.existing == Existing::Fail => {
                     let key = readable(&line.key);
-                    let message =
-                        format!("there is a record {key:?} with another value; --overwrite replaces it");
+                    let differs = if record.value == line.value { "TTL" } else { "value" };
+                    let message = format!(
+                        "there is a record {key:?} with another {differs}; --overwrite replaces it, and --keep-existing \
+                         leaves it"
+                    );
                     return Err(Failure::new(1, message));
                 }
                 Some(record) => (Condition::VersionEquals(record.version), &tally.updated),

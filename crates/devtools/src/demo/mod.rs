@@ -19,6 +19,7 @@ use evenkeel_admin::client::http::Http;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::import::Job;
 use evenkeel_admin::import::formats::{Reader, Selection};
+use evenkeel_admin::import::writers::Existing;
 use evenkeel_admin::output::{note, print};
 use evenkeel_admin::process::signals::stop_requested;
 use evenkeel_admin::rebalance::RunExt;
@@ -239,6 +240,7 @@ impl Demo {
                 ..Selection::by_key(&key)
             },
             skip_bad: false,
+            existing: Existing::Replace,
             writers: 32,
             bar: ProgressBar::hidden(),
             tally: Default::default(),

@@ -9,7 +9,7 @@ use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::import::Job;
 use evenkeel_admin::import::formats::{Format, Selection};
-use evenkeel_admin::import::writers::{IN_FLIGHT_MAX, Tally, lines_bar};
+use evenkeel_admin::import::writers::{Existing, IN_FLIGHT_MAX, Tally, lines_bar};
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::print;
 use evenkeel_admin::output::records::{insert_bytes, shortened};
@@ -56,6 +56,12 @@ pub struct ImportArgs {
     /// Import keys that have a lease or a session as records that never expire
     #[arg(long)]
     permanent: bool,
+    /// Replace records that the cluster has with another value or TTL, instead of stopping at the first
+    #[arg(long)]
+    overwrite: bool,
+    /// Leave such records as they are, and import the others
+    #[arg(long, conflicts_with = "overwrite")]
+    keep_existing: bool,
     /// Check the file and show how its first records are read; needs no cluster
     #[arg(long)]
     dry_run: bool,
@@ -88,6 +94,11 @@ pub async fn run(args: ImportArgs, connection: &Connection) -> Result<(), Failur
             keep_last: args.keep_last,
         },
         skip_bad: args.skip_bad,
+        existing: match (args.overwrite, args.keep_existing) {
+            (true, _) => Existing::Replace,
+            (_, true) => Existing::Keep,
+            _ => Existing::Fail,
+        },
         writers: usize::from(args.in_flight),
         bar: bar.clone(),
         tally: Arc::default(),
@@ -104,7 +115,12 @@ pub async fn run(args: ImportArgs, connection: &Connection) -> Result<(), Failur
     };
     bar.finish_and_clear();
     result.map_err(|failure| with_resume_hint(failure, &job.tally))?;
+    let left = job.tally.left_different.load(Relaxed);
     match args.output {
+        Output::Table | Output::Wide if left > 0 => print(format_args!(
+            "{}; {left} of those already there differ from the input",
+            job.tally.summary()
+        )),
         Output::Table | Output::Wide => print(job.tally.summary()),
         data => {
             let [written, there, updated, replaced, skipped] = job.tally.counts();
@@ -112,6 +128,9 @@ pub async fn run(args: ImportArgs, connection: &Connection) -> Result<(), Failur
                                     "replacedByLaterLine": replaced, "skipped": skipped});
             if let made_permanent @ 1.. = job.tally.made_permanent.load(Relaxed) {
                 object["madePermanent"] = json!(made_permanent);
+            }
+            if left > 0 {
+                object["leftDifferent"] = json!(left);
             }
             data.print(object)
         }
@@ -124,12 +143,7 @@ fn with_resume_hint(failure: Failure, tally: &Tally) -> Failure {
     if written + there + updated == 0 {
         return failure;
     }
-    let message = format!(
-        "{}; so far: {}. A rerun resumes: it writes only the records that differ from the input, even if \
-         others have changed these since",
-        failure.message,
-        tally.summary()
-    );
+    let message = format!("{}; so far: {}. A rerun resumes", failure.message, tally.summary());
     Failure::new(failure.code, message)
 }
 
@@ -165,12 +179,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failed_import_warns_that_a_rerun_overwrites() {
+    fn failed_import_says_how_far_it_came() {
         let tally = Tally::default();
         let message = || with_resume_hint(Failure::new(1, "no leader"), &tally).message;
         assert_eq!(message(), "no leader");
         tally.written.store(7, Relaxed);
         assert!(message().starts_with("no leader; so far: 7 written, "), "{}", message());
-        assert!(message().contains("even if others have changed these since"), "{}", message());
+        assert!(message().ends_with("A rerun resumes"), "{}", message());
     }
 }
