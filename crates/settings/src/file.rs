@@ -11,8 +11,8 @@ use crate::error::{Origin, SettingsError};
 use crate::keys::{dotted, is_size};
 use crate::suggestions::most_similar;
 
-/// Size limit of a configuration file. A fixed layout of the most partitions fits.
-pub const FILE_BYTES_MAX: u64 = 16 << 20;
+/// Size limit of a TOML file, which can take a hundred times its size to parse. A fixed layout of 10,000 partitions fits.
+pub const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// A key in the file, with its value.
 #[derive(Debug)]
@@ -26,8 +26,12 @@ pub(crate) struct Entry {
 /// Parses TOML that a person may have edited, with values in any of their [usual spellings](Lenient).
 ///
 /// # Errors
-/// If the text is not TOML, or does not fit `T`.
+/// If the text is too large, is not TOML, or does not fit `T`.
 pub fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, LineError> {
+    if text.len() as u64 > FILE_BYTES_MAX {
+        let problem = evenkeel_input::Error::TooLarge { bytes_max: FILE_BYTES_MAX }.to_string();
+        return Err(LineError { line: 1, problem });
+    }
     let document = toml::Deserializer::parse(text).map_err(|error| {
         let line = line_of(text, &error);
         let failing_line =
@@ -134,6 +138,17 @@ mod tests {
     fn a_table_is_read_as_it_is_written() {
         let text = "a = '7'\nb = -1\nc = 2026-01-01T00:00:00Z\nd = [{ e = 0.5 }]\n[f]\ng = true";
         assert_eq!(parse_toml::<toml::Table>(text).unwrap(), text.parse().unwrap());
+    }
+
+    #[test]
+    fn a_large_layout_fits_and_a_larger_text_is_not_parsed() {
+        let entry = |id| {
+            format!("[[partitioning.fixed]]\npartition_id = {id}\nnodes = [\"10=3\", \"11=2\", \"12=1\"]\n\n")
+        };
+        let layout: String = (1..=10_000).map(entry).collect();
+        parse_toml::<toml::Table>(&layout).unwrap();
+        let error = parse_toml::<toml::Table>(&layout.repeat(2)).unwrap_err();
+        assert!(error.problem.contains("larger than the limit of 1 MiB"), "{error}");
     }
 
     #[test]

@@ -130,7 +130,7 @@ async fn unusable_files_are_refused_with_their_cause() {
     let many_keys: String = (0..80_000).map(|key| format!("k{key} = 1\n")).collect();
     let with_port = "[cluster]\nbrokers = ['0=127.0.0.1:1']\n[network]\nhost = '127.0.0.1:26500'";
     let table: [(&[u8], &str, &str); 7] = [
-        (b"", "broker --config /dev/zero", "larger than the limit of 16 MiB"),
+        (b"", "broker --config /dev/zero", "larger than the limit of 1 MiB"),
         (many_keys.as_bytes(), "broker --config given", "k0 (given:1): not a known setting"),
         (b"\n# Gr\xf6\xdfe\n", "broker --config given", "line 2 is not UTF-8"),
         (

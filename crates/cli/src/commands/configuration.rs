@@ -10,8 +10,8 @@ use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::note;
 use evenkeel_broker::config::exporters::ExporterOptions;
 use evenkeel_input::read_text;
-use evenkeel_settings::zeebe::{self, Conversion};
-use evenkeel_settings::{FILE_BYTES_MAX, Settings, SettingsArgs, environment, render};
+use evenkeel_settings::zeebe::{self, Conversion, INPUT_BYTES_MAX};
+use evenkeel_settings::{Settings, SettingsArgs, environment, render};
 use serde_json::json;
 
 use crate::broker_settings::BrokerSettings;
@@ -97,8 +97,8 @@ fn convert(args: &ConvertArgs) -> Result<(), Failure> {
     let name = args.file.as_ref().map_or_else(String::new, |file| format!("{}: ", file.display()));
     let unusable = |problem: &dyn Display| Failure::usage(format!("{name}{problem}"));
     let text = match &args.file {
-        Some(file) if file.as_os_str() == "-" => read_text("/dev/stdin", FILE_BYTES_MAX),
-        Some(file) => read_text(file, FILE_BYTES_MAX),
+        Some(file) if file.as_os_str() == "-" => read_text("/dev/stdin", INPUT_BYTES_MAX),
+        Some(file) => read_text(file, INPUT_BYTES_MAX),
         None => Ok(String::new()),
     };
     let mut env: Vec<_> = environment().collect();

@@ -16,6 +16,9 @@ use crate::error::{SettingsError, one_line};
 use crate::keys::deserialize;
 use crate::service_links::is_service_link;
 
+/// Size limit of the text to convert. The manifests of a whole Helm release fit.
+pub const INPUT_BYTES_MAX: u64 = 4 << 20;
+
 /// Whose settings are converted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Server {
