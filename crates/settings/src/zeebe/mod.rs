@@ -101,6 +101,14 @@ pub fn convert(text: &str, env: &[(String, String)], server: Server) -> Result<C
     given.sort_by_key(|(.., source)| *source);
     // Spring takes a whole list from the last source that has any of it.
     let list_of = |name| names::counterpart(name, server)?.list();
+    let is_newer_list = |name| list_of(name).is_some() && !names::is_older_contact_point(name);
+    if server == Server::Gateway
+        && given.iter().any(|(name, value, _)| is_newer_list(*name) && !value.is_empty())
+    {
+        for (name, ..) in given.extract_if(.., |(name, ..)| names::is_older_contact_point(name)) {
+            draft.leave_out(name, "initialContactPoints replaces it");
+        }
+    }
     let last: BTreeMap<_, _> = given.iter().map(|(name, _, source)| (list_of(name), *source)).collect();
     given.retain(|(name, _, source)| list_of(name).is_none() || last[&list_of(name)] == *source);
     let given: Vec<_> = given.into_iter().map(|(name, value, _)| (name, resolved(value, env))).collect();

@@ -70,6 +70,7 @@ const CLUSTER_TLS: Option<&str> = Some("security.transport-layer-security.cluste
 
 const GATEWAY: &[Row] = &[
     ("network.port", Some("api.grpc.port"), Counterpart::Key("network.port", Form::Number)),
+    ("cluster.contactPoint", None, Counterpart::ContactPoints(None)),
     ("security.enabled", Some("api.grpc.ssl.enabled"), Counterpart::Tls(Connections::Clients)),
     ("cluster.security.enabled", CLUSTER_TLS, Counterpart::Tls(Connections::Cluster)),
 ];
@@ -150,6 +151,11 @@ pub(super) fn squashed(name: &str) -> String {
 /// Whether the name is in the family of 8.8 and later, which overrides the older one.
 pub(crate) fn is_camundas(name: &str) -> bool {
     squashed(name).starts_with("camunda")
+}
+
+/// Whether this is a gateway's single contact point, which `initialContactPoints` has replaced.
+pub(super) fn is_older_contact_point(name: &str) -> bool {
+    squashed(name) == "zeebegatewayclustercontactpoint"
 }
 
 /// Whether a broker or gateway of Zeebe may have a setting of this name.

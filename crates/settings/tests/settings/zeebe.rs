@@ -122,6 +122,18 @@ fn a_gateway_gets_only_its_brokers() {
 }
 
 #[test]
+fn a_gateways_single_contact_point_counts_unless_it_has_a_list() {
+    let single = "zeebe.gateway.cluster.contactPoint: a:26502\n";
+    for (list, expected) in
+        [("", "0=a:26501"), ("zeebe.gateway.cluster.initialContactPoints: [b]\n", "0=b:26501")]
+    {
+        let conversion = convert(&format!("{list}{single}"), &[], Server::Gateway).unwrap();
+        assert_eq!(conversion.settings["cluster"]["brokers"], vec![expected].into());
+        assert_eq!(conversion.left_out.is_empty(), list.is_empty());
+    }
+}
+
+#[test]
 fn the_defaults_of_rebalances_go_to_the_gateway() {
     let yaml = "
 camunda.cluster.raft.rebalance:
