@@ -33,7 +33,7 @@ pub enum Action {
 
 #[derive(Args, Debug)]
 pub struct ConvertArgs {
-    /// YAML, a ConfigMap with it, or NAME=VALUE lines; - for standard input. ZEEBE_* and CAMUNDA_CLUSTER_* variables override it
+    /// YAML, a ConfigMap with it, a Compose file, or NAME=VALUE lines; - for standard input. ZEEBE_* and CAMUNDA_CLUSTER_* variables override it
     file: Option<PathBuf>,
     /// Whose settings to convert
     #[arg(long = "for", value_enum, default_value_t, value_name = "SERVER")]

@@ -104,8 +104,10 @@ impl Draft {
         Ok(())
     }
 
-    pub(super) fn finish(mut self) -> Conversion {
-        if self.values.is_empty()
+    /// A service of Compose runs Zeebe even without settings, so then the defaults are the result.
+    pub(super) fn finish(mut self, is_of_a_service: bool) -> Conversion {
+        if !is_of_a_service
+            && self.values.is_empty()
             && self.size.is_none()
             && self.contacts.is_empty()
             && self.fixed.is_empty()

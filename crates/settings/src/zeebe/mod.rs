@@ -1,7 +1,9 @@
 //! Converts Zeebe's `application.yaml` and environment variables into a configuration file. Pure.
 
+mod compose;
 mod draft;
 pub(crate) mod names;
+mod placeholders;
 mod source;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +12,9 @@ use evenkeel_input::{LineError, Property};
 use toml::Table;
 
 use self::draft::Draft;
-use self::names::squashed;
+use self::names::{Counterpart, squashed};
+use self::placeholders::{Names, Resolved};
+use self::source::Source;
 use crate::Settings;
 use crate::error::{SettingsError, one_line};
 use crate::keys::deserialize;
@@ -63,16 +67,16 @@ impl Conversion {
     }
 }
 
-/// Converts `text`, which is YAML, a ConfigMap around it or lines of variables or properties, and may be empty. As in Zeebe,
-/// variables in `env` override the file, and the names of 8.8 override older ones.
+/// Converts `text`, which is YAML, a ConfigMap around it, a Compose file or lines of variables or properties, and may be
+/// empty. As in Zeebe, variables in `env` override the file, and the names of 8.8 override older ones.
 ///
 /// # Errors
 /// If the text is in none of these formats, or is the file of another program.
 pub fn convert(text: &str, env: &[(String, String)], server: Server) -> Result<Conversion, LineError> {
-    let (properties, is_from_config_map) = source::properties(text, server)?;
+    let Source { properties, assumptions, is_of_a_service } = source::read(text, env, server)?;
     let mut draft = Draft::new(server);
-    if is_from_config_map {
-        draft.assume("the pods' variables override the ConfigMap, but were not read, nor were its other files; set any ZEEBE_* or CAMUNDA_* ones for this command");
+    for assumption in assumptions {
+        draft.assume(assumption);
     }
     let is_condition = |found: &&Property| {
         found.name.starts_with("spring.config.activate.") || found.name == "spring.profiles"
@@ -93,6 +97,7 @@ pub fn convert(text: &str, env: &[(String, String)], server: Server) -> Result<C
             given.push((name.as_str(), value.as_str(), (names::is_camundas(name), *document)));
         }
     }
+    let known = Names::new(env, &given.iter().map(|(name, value, _)| (*name, *value)).collect::<Vec<_>>());
     let variables = env.iter().filter(|(name, _)| {
         is_zeebe_variable(name) || name.starts_with("CAMUNDA_") && names::counterpart(name, server).is_some()
     });
@@ -111,38 +116,46 @@ pub fn convert(text: &str, env: &[(String, String)], server: Server) -> Result<C
     }
     let last: BTreeMap<_, _> = given.iter().map(|(name, _, source)| (list_of(name), *source)).collect();
     given.retain(|(name, _, source)| list_of(name).is_none() || last[&list_of(name)] == *source);
-    let given: Vec<_> = given.into_iter().map(|(name, value, _)| (name, resolved(value, env))).collect();
+    // Any other value only has to show whether it is set.
+    let resolved = |name: &str, value: &str| match names::counterpart(name, server) {
+        Some(_) => known.spring(value),
+        None => Some(Resolved::literal(value.trim())),
+    };
+    let given: Vec<_> = given.into_iter().map(|(name, value, _)| (name, resolved(name, value))).collect();
+    take_all(&mut draft, &given, server);
+    Ok(draft.finish(is_of_a_service))
+}
+
+/// Takes the settings in order, and notes where the value that counts is a placeholder's default.
+fn take_all(draft: &mut Draft, given: &[(&str, Option<Resolved>)], server: Server) {
     // An empty value unsets its name, and so voids that name's earlier values too.
-    let empty = given.iter().enumerate().filter(|(_, (_, value))| value.as_deref() == Some(""));
+    let is_empty = |value: Option<&Resolved>| value.is_some_and(|value| value.text.is_empty());
+    let empty = given.iter().enumerate().filter(|(_, (_, value))| is_empty(value.as_ref()));
     let unset_at: BTreeMap<String, usize> = empty.map(|(at, (name, _))| (squashed(name), at)).collect();
+    let mut to_check: BTreeMap<Counterpart, Vec<String>> = BTreeMap::new();
     for (at, (name, value)) in given.iter().enumerate() {
+        let is_unset = unset_at.get(&squashed(name)) >= Some(&at);
+        if let Some(found) = names::counterpart(name, server)
+            && let Ok(key) = found.key()
+        {
+            let checks = to_check.entry(found).or_default();
+            if !is_unset {
+                checks.clear();
+            }
+            checks.extend(value.iter().flat_map(|value| value.assumptions(key)));
+        }
         match value {
-            _ if unset_at.get(&squashed(name)) >= Some(&at) => {}
-            Some(value) => draft.take(name, value),
+            _ if is_unset => {}
+            Some(value) => draft.take(name, &value.text),
             None => draft.take_unreadable(name, "its placeholder cannot be resolved; write the value itself"),
         }
     }
-    Ok(draft.finish())
+    for check in to_check.into_values().flatten().collect::<BTreeSet<_>>() {
+        draft.assume(check);
+    }
 }
 
 /// Whether an environment variable is meant for Zeebe's cluster.
 pub(crate) fn is_zeebe_variable(name: &str) -> bool {
     name.starts_with("ZEEBE_") || name.starts_with("CAMUNDA_CLUSTER_")
-}
-
-/// Resolves Spring's placeholders in a value, `${NAME}` and `${NAME:default}`. `None` if one is unknown or nested,
-/// or has a shell's default, `${NAME:-default}`, which Spring would read differently. Likewise if a shell
-/// would expand `$NAME` or `$(command)` in it.
-fn resolved(mut rest: &str, env: &[(String, String)]) -> Option<String> {
-    let mut value = String::new();
-    while let Some((before, opened)) = rest.split_once("${") {
-        let (inner, after) = opened.split_once('}').filter(|(inner, _)| !inner.contains("${"))?;
-        let (name, default) = inner.split_once(':').map_or((inner, None), |(name, rest)| (name, Some(rest)));
-        let variable = env.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str());
-        value.extend([before, variable.or(default.filter(|default| !default.starts_with('-')))?]);
-        rest = after;
-    }
-    value.push_str(rest);
-    let is_expanded = |after: &str| after.starts_with(|c: char| matches!(c, '{' | '(' | 'A'..='Z'));
-    (!value.split('$').skip(1).any(is_expanded)).then(|| value.trim().to_owned())
 }

@@ -3,7 +3,7 @@
 use super::Server;
 
 /// What becomes of one of Zeebe's settings.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Counterpart {
     /// This key, with a value of this form.
     Key(&'static str, Form),
@@ -25,7 +25,7 @@ pub(crate) enum Connections {
     Cluster,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Form {
     Number,
     Switch,
@@ -36,7 +36,7 @@ pub(crate) enum Form {
 }
 
 /// A node's fields carry its index in the entry.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum FixedField {
     PartitionId,
     NodeId(usize),

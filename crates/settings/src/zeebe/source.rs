@@ -2,8 +2,8 @@
 
 use evenkeel_input::{LineError, Property, has_line_properties, line_properties, yaml_properties};
 
-use super::Server;
 use super::names::{counterpart, is_of_a_server};
+use super::{Server, compose};
 
 /// Sections in the values of Camunda's Helm chart.
 const HELM_SECTIONS: [&str; 6] =
@@ -11,23 +11,38 @@ const HELM_SECTIONS: [&str; 6] =
 /// Values are refused, because what they leave out depends on the chart's version.
 const HELM: &str = "it seems to be the values of Camunda's Helm chart; convert what the chart makes of them, with \
                     `helm get manifest RELEASE | evenkeel config convert -`";
-const COMPOSE: &str =
-    "it seems to be a Compose file; pass the variables of Zeebe's service as NAME=VALUE lines";
+const PODS: &str = "the pods' variables override the ConfigMap, but were not read, nor were its other files; set any \
+                    ZEEBE_* or CAMUNDA_* ones for this command";
 
-/// The settings in `text`, and whether they are from a ConfigMap in it.
-pub(super) fn properties(text: &str, server: Server) -> Result<(Vec<Property>, bool), LineError> {
+/// Zeebe's settings in a file.
+#[derive(Default)]
+pub(super) struct Source {
+    pub(super) properties: Vec<Property>,
+    /// What the operator has to check, because the file does not have it.
+    pub(super) assumptions: Vec<String>,
+    /// Whether they are those of a service in a Compose file.
+    pub(super) is_of_a_service: bool,
+}
+
+pub(super) fn read(text: &str, env: &[(String, String)], server: Server) -> Result<Source, LineError> {
     let found = if has_line_properties(text) { line_properties(text)? } else { yaml_properties(text)? };
     if let Some(manifest) = found.iter().find(|property| property.name == "apiVersion") {
-        return Ok((in_config_map(&found, manifest.line, server)?, true));
+        let properties = in_config_map(&found, manifest.line, server)?;
+        return Ok(Source { properties, assumptions: vec![PODS.into()], is_of_a_service: false });
     }
     let section = |names: &[&str]| {
         found.iter().find(|found| names.contains(&found.name.split('.').next().unwrap_or_default()))
     };
-    let has_own = found.iter().any(|found| is_of_a_server(&found.name));
-    match section(&HELM_SECTIONS).zip(Some(HELM)).or(section(&["services"]).zip(Some(COMPOSE))) {
-        Some((sign, problem)) if !has_own => Err(LineError { line: sign.line, problem: problem.into() }),
-        _ => Ok((found, false)),
+    if !found.iter().any(|found| is_of_a_server(&found.name)) {
+        if let Some(sign) = section(&HELM_SECTIONS) {
+            return Err(LineError { line: sign.line, problem: HELM.into() });
+        }
+        if section(&["services"]).is_some() {
+            let (properties, assumptions) = compose::settings(&found, env, server)?;
+            return Ok(Source { properties, assumptions, is_of_a_service: true });
+        }
     }
+    Ok(Source { properties: found, ..Source::default() })
 }
 
 /// The one `application.yaml` in Kubernetes manifests that has settings of `server`. Camunda's other programs have

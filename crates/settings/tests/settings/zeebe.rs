@@ -82,6 +82,37 @@ fn variables_override_the_file_and_fill_its_placeholders() {
 }
 
 #[test]
+fn placeholders_are_read_as_spring_reads_them_and_defaults_are_to_be_checked() {
+    let env = [("SEVEN", "7"), ("SHOP_OVERRIDDEN", "8")];
+    for (value, expected, defaulted) in [
+        ("${shop.partitionCount:1}", Some(6), None),
+        ("${shop.partition-count:1}", Some(6), None),
+        ("${shop.overridden:1}", Some(8), None),
+        ("${shop.indirect}", Some(7), None),
+        ("${SEVEN:1}", Some(7), None),
+        ("${COUNT:2}", Some(2), Some("COUNT")),
+        ("${COUNT:${shop.partitionCount}}", Some(6), Some("COUNT")),
+        ("${COUNT:}", Some(1), Some("COUNT")),
+        ("${shop.cycle:1}", None, None),
+        ("${${SEVEN}:1}", None, None),
+    ] {
+        let yaml = format!(
+            "count: 9\nshop: {{ partitionCount: 6, overridden: 5, indirect: '${{SEVEN}}', cycle: '${{shop.cycle}}' }}\n\
+             zeebe.broker.cluster: {{ nodeId: 0, partitionsCount: '{value}' }}"
+        );
+        let conversion = converted(&yaml, &env);
+        let partitions = conversion.settings["cluster"].get("partitions").and_then(toml::Value::as_integer);
+        let text = conversion.to_toml();
+        let named = text.split_once("# Check: cluster.partitions rests on the default of ${");
+        let named = named.and_then(|(_, rest)| rest.split('}').next());
+        assert_eq!((partitions, named), (expected, defaulted), "{value}: {text}");
+    }
+    let overridden =
+        converted("zeebe.broker.cluster.nodeId: ${ID:0}", &[("ZEEBE_BROKER_CLUSTER_NODEID", "0")]);
+    assert!(!overridden.to_toml().contains("rests on"), "{overridden:?}");
+}
+
+#[test]
 fn what_is_left_out_is_listed_without_its_value() {
     let yaml = r#"
 zeebe:
@@ -215,7 +246,7 @@ fn what_a_shell_would_expand_is_no_value() {
 #[test]
 fn null_is_not_set() {
     let older = "zeebe.broker.cluster: { clusterName: shop, partitionsCount: 3 }\n";
-    for null in ["null", "~", "", "''", "${NAME:}"] {
+    for null in ["null", "~", "", "''"] {
         let newer =
             format!("camunda.cluster:\n  name: {null}\n  size: {null}\n  initial-contact-points: {null}\n");
         assert_eq!(converted(&format!("{older}{newer}"), &[]), converted(older, &[]), "{null}");
@@ -276,7 +307,7 @@ fn another_file_is_refused_as_what_it_seems_to_be() {
         ("zeebe:\n  clusterSize: '3'", "line 2: it seems to be the values of Camunda's Helm chart"),
         ("orchestration.partitionCount: '6'", "helm get manifest"),
         ("zeebeGateway:\n  replicas: 2", "Helm chart"),
-        ("services:\n  zeebe:\n    image: camunda/zeebe", "a Compose file"),
+        ("services:\n  db:\n    image: postgres", "a Compose file, but no service"),
         ("apiVersion: apps/v1\nkind: StatefulSet", "no ConfigMap in it"),
         (broker.repeat(2).as_str(), "a second ConfigMap"),
         (config_map("a: 1\nb: 'open").as_str(), "in application.yaml, line 2: not valid YAML"),
