@@ -11,7 +11,7 @@ const RECORDS_MAX: usize = 1000;
 
 fuzz_target!(|bytes: &[u8]| {
     let nested = Selection { value: Some("a.b".into()), ..Selection::by_key("id") };
-    let exports = [None, Some(Format::Etcd), Some(Format::Consul), Some(Format::Evenkeel)];
+    let exports = [None, Some(Format::Map), Some(Format::Etcd), Some(Format::Consul), Some(Format::Evenkeel)];
     let exports = exports.map(|format| Selection { format, ..Selection::default() });
     for selection in [Selection::by_key("id"), nested].iter().chain(&exports) {
         let Ok(reader) = Reader::new(Cursor::new(bytes.to_vec()), selection) else { continue };

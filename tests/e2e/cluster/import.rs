@@ -42,6 +42,7 @@ async fn files_and_pipes_of_every_format_are_imported() {
         ("id,name\na1,Zoë\n", "--key id", object),
         ("id\tname\na1\tZoë\n", "--key id --value name --format TSV", "a1=Zoë"),
         (r#"{"user":{"id":"u1"},"n":1}"#, "--key user.id --value n", "u1=1"),
+        ("{\n  \"shop/port\": 8080\n}\n", "--format map", "shop/port=8080"),
         (r#"{"header":{},"kvs":[{"key":"L3BvcnQ=","value":"NTQzMg=="}]}"#, "--format etcd", "/port=5432"),
         (r#"[{"key":"port","flags":0,"value":"NTQzMg=="}]"#, "--format consul", "port=5432"),
         (r#"{"key":"a","partitionId":8,"value":"1","version":1}"#, "--format evenkeel", "a=1"),

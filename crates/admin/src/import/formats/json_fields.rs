@@ -95,9 +95,34 @@ impl<'a> Object<'a> {
 
     /// Consul encodes only the value. Its HTTP API begins the names with capitals.
     pub fn of_consul(&self) -> Pair {
-        let (key, value) = if self.has("Key") { ("Key", "Value") } else { ("key", "value") };
+        let (key, value) = self.export_fields();
         let value = if self.require(value)? == "null" { Bytes::new() } else { self.decoded(value)? };
         Ok((self.string(key)?.into(), value))
+    }
+
+    /// The names of an export's fields for the key and the value.
+    pub fn export_fields(&self) -> (&'static str, &'static str) {
+        if self.has("Key") { ("Key", "Value") } else { ("key", "value") }
+    }
+
+    /// A field that this store's exports encode, and that is not Base64 here. Other tools write such files in plain text.
+    pub fn unencoded(&self, format: Option<Format>) -> Option<&'static str> {
+        let (key, value) = self.export_fields();
+        let encoded = match format? {
+            Format::Etcd => vec![key, value],
+            Format::Consul => vec![value],
+            _ => return None,
+        };
+        let is_given = |name: &str| self.find(name).is_some_and(|given| given != "null");
+        encoded.into_iter().find(|name| is_given(name) && self.decoded(name).is_err())
+    }
+
+    /// Whether Consul's value is a word or a number, such as `true` or `8080`, that is Base64 only of binary data.
+    pub fn has_accidental_base64(&self, decoded: &[u8]) -> bool {
+        let written = self.find(self.export_fields().1).unwrap_or_default().trim_matches('"');
+        let is_plain = written.bytes().all(|byte| byte.is_ascii_lowercase())
+            || written.bytes().all(|byte| byte.is_ascii_digit());
+        is_plain && std::str::from_utf8(decoded).is_err()
     }
 
     /// `evenkeel list` encodes only what is not text.
@@ -128,6 +153,7 @@ impl<'a> Object<'a> {
             Some(Format::Etcd) => is_set("lease"),
             Some(Format::Consul) => is_set("Session") || CONSUL_SESSION_FLAGS.contains(&self.consul_flags()),
             Some(Format::Evenkeel) => is_set("ttlMs"),
+            _ if is_set("Session") && self.origin() == Some(Format::Consul) => true,
             _ => is_set("ttlMs") && self.origin() == Some(Format::Evenkeel),
         }
     }
@@ -186,7 +212,7 @@ impl<'a> Object<'a> {
 }
 
 /// The text of a string, and anything else as it was written: parsing would round large numbers.
-fn content(json: &str) -> Result<Bytes, String> {
+pub fn content(json: &str) -> Result<Bytes, String> {
     if json.starts_with('"') {
         serde_json::from_str::<String>(json).map(Bytes::from).map_err(not_json)
     } else {

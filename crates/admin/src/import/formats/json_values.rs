@@ -1,5 +1,5 @@
-//! Splits JSON into records, holding one at a time: lines, concatenated or pretty-printed objects, and the
-//! elements of arrays.
+//! Splits JSON into records, holding one at a time: lines, concatenated or pretty-printed objects, the
+//! elements of arrays, and the members of a map.
 //!
 //! Counting brackets finds the end of a record, and serde_json validates it. A syntax error within one line
 //! spoils only that line. In an array or a record of several lines it ends the input, because the next object
@@ -25,6 +25,7 @@ enum Within {
     File,
     Wrapper,
     Array,
+    Map,
 }
 
 pub struct JsonValues<R> {
@@ -33,6 +34,7 @@ pub struct JsonValues<R> {
     member: Option<String>,
     has_member: bool,
     is_etcd: bool,
+    is_map: bool,
     as_written: bool,
     within: Within,
     /// The current value, where it begins, and how many characters precede it on its line.
@@ -53,6 +55,7 @@ impl<R: BufRead> JsonValues<R> {
             member: member.map(|name| serde_json::json!(name).to_string()),
             has_member: false,
             is_etcd,
+            is_map: selection.format == Some(Format::Map),
             as_written: selection.as_written,
             within: Within::File,
             text: Vec::new(),
@@ -78,6 +81,33 @@ impl<R: BufRead> JsonValues<R> {
         if self.text.first() != Some(&b'{') {
             return Err(ReadError::at(Scope::Record, self.place, "not a JSON object"));
         }
+        self.compact_text().map(Some)
+    }
+
+    /// The next member of a map: its name, and its value as [`Self::next_object`] would return it.
+    pub fn next_member(&mut self) -> Result<Option<(Place, String, &str)>, ReadError> {
+        if !self.find_record()? {
+            return Ok(None);
+        }
+        self.begin_record();
+        self.read_value()?;
+        self.validate()?;
+        let name = serde_json::from_str(self.compact_text()?.1);
+        let name: String = name.map_err(|_| self.ends_here("not JSON: a key must be a string"))?;
+        self.cursor.consume_while(|byte| byte.is_ascii_whitespace())?;
+        if !self.cursor.consume(b":")? {
+            return Err(self.ends_here("not JSON: expected `:`"));
+        }
+        self.cursor.consume_while(|byte| byte.is_ascii_whitespace())?;
+        self.column = self.cursor.column;
+        self.read_value()?;
+        self.validate()?;
+        let (place, value) = self.compact_text()?;
+        Ok(Some((place, name, value.trim_end())))
+    }
+
+    /// The current value as text, without its white space if it spans lines.
+    fn compact_text(&mut self) -> Result<(Place, &str), ReadError> {
         // Before the white space goes, so that an error has the right line.
         if let Err(error) = evenkeel_input::utf8(&self.text, self.place.line) {
             return Err(self.in_input(error).into());
@@ -89,7 +119,7 @@ impl<R: BufRead> JsonValues<R> {
                 nesting.in_string || !byte.is_ascii_whitespace()
             });
         }
-        Ok(Some((self.place, evenkeel_input::utf8(&self.text, self.place.line)?)))
+        Ok((self.place, evenkeel_input::utf8(&self.text, self.place.line)?))
     }
 
     /// Moves to the first byte of the next record, into and out of arrays. Returns false at the end.
@@ -109,6 +139,11 @@ impl<R: BufRead> JsonValues<R> {
                     self.begin_record();
                     return Err(self.broken(self.place.line, "not JSON"));
                 }
+                (Within::File, Some(b'{')) if self.is_map => (b'{', Within::Map),
+                (Within::File, Some(_)) if self.is_map => {
+                    return Err(self.ends_here("not a JSON object, as --format map needs"));
+                }
+                (Within::Map, Some(b'}')) => (b'}', Within::File),
                 (Within::File, Some(b'{')) if self.member.is_some() => (b'{', Within::Wrapper),
                 (Within::File, Some(_)) if self.member.is_some() => return Err(self.no_wrapper()),
                 (Within::File, Some(b'[')) => {
@@ -127,7 +162,7 @@ impl<R: BufRead> JsonValues<R> {
                 }
                 (Within::Array, Some(b']')) if self.member.is_some() => (b']', Within::Wrapper),
                 (Within::Array, Some(b']')) => (b']', Within::File),
-                (Within::File | Within::Array, Some(_)) => return Ok(true),
+                (Within::File | Within::Array | Within::Map, Some(_)) => return Ok(true),
             };
             self.cursor.consume(&[byte])?;
             self.within = within;
@@ -177,6 +212,11 @@ impl<R: BufRead> JsonValues<R> {
             }
             _ => self.ends_here(NOT_ETCD),
         }
+    }
+
+    /// Whether the records are those of a response of etcd.
+    pub fn is_etcd(&self) -> bool {
+        self.is_etcd
     }
 
     /// Whether the current object is in no array, and nothing follows it.

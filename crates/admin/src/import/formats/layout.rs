@@ -36,7 +36,8 @@ pub fn detect(head: &[u8], is_all: bool, selection: &Selection) -> Result<Option
     // etcd leaves an empty value out, so only the lack of any value shows an export of keys. That must be known before the
     // first record, since a pipe's records overwrite the stored values as they arrive. Base64 has no quotes.
     let has = |name: &[u8]| head.windows(name.len()).any(|found| found == name);
-    let is_etcd = matches!(layout, Some(Layout::Etcd)) || selection.key.is_none() && has(b"\"mod_revision\"");
+    let may_be_export = selection.key.is_none() && selection.format != Some(Format::Map);
+    let is_etcd = matches!(layout, Some(Layout::Etcd)) || may_be_export && has(b"\"mod_revision\"");
     if !is_etcd || selection.as_written || has(b"\"value\"") || is_all && !has(b"\"key\"") {
         return Ok(layout);
     }
@@ -47,7 +48,9 @@ pub fn detect(head: &[u8], is_all: bool, selection: &Selection) -> Result<Option
 fn of_start(head: &[u8], is_all: bool, selection: &Selection) -> Result<Option<Layout>, ReadError> {
     match selection.format {
         Some(Format::Etcd) => return Ok(Some(Layout::Etcd)),
-        Some(Format::Json | Format::Consul | Format::Evenkeel) => return Ok(Some(Layout::Json)),
+        Some(Format::Json | Format::Map | Format::Consul | Format::Evenkeel) => {
+            return Ok(Some(Layout::Json));
+        }
         _ if selection.records.is_some() => return Ok(Some(Layout::Json)),
         Some(Format::Csv | Format::Tsv) | None => {}
     }

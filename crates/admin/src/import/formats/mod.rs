@@ -19,10 +19,11 @@ mod tests;
 
 use std::io::{self, BufRead, Read};
 
+use bytes::Bytes;
 use evenkeel_input::{Stream, shell_word};
 
 use self::doubts::{AS_WRITTEN, is_float_key};
-use self::json_fields::Object;
+use self::json_fields::{Object, content};
 use self::json_values::JsonValues;
 use self::layout::Layout;
 pub use self::selection::{Format, Selection};
@@ -46,6 +47,7 @@ pub struct Reader {
 
 enum Source {
     Json(Box<Json>),
+    Map(Box<JsonValues<Input>>),
     Table(Box<Table<Input>>),
 }
 
@@ -55,7 +57,8 @@ impl Reader {
     /// # Errors
     /// If the input is in no format that is known, or `selection` does not fit it.
     pub fn new(input: impl Read + Send + 'static, selection: &Selection) -> Result<Self, ReadError> {
-        if let Some(format) = selection.format.filter(|format| format.is_export() && selection.key.is_some())
+        if let Some(format) =
+            selection.format.filter(|format| format.has_own_keys() && selection.key.is_some())
         {
             let problem =
                 format!("--format {format} has its own keys and values; leave out --key and --value");
@@ -84,6 +87,9 @@ impl Reader {
                 }
                 Source::Table(Box::new(Table::new(input, header, titles, selection)?))
             }
+            Layout::Json if selection.format == Some(Format::Map) => {
+                Source::Map(Box::new(JsonValues::new(input, selection)))
+            }
             Layout::Json | Layout::Etcd => {
                 let format =
                     if matches!(layout, Layout::Etcd) { Some(Format::Etcd) } else { selection.format };
@@ -111,6 +117,7 @@ impl Iterator for Reader {
     fn next(&mut self) -> Option<Self::Item> {
         let next = match self.source.as_mut()? {
             Source::Json(json) => json.next_item(&mut self.remarks),
+            Source::Map(map) => next_of_map(map),
             Source::Table(table) => table.next_item(&mut self.remarks),
         };
         if next.as_ref().is_err_and(|error| !error.is_skippable()) {
@@ -137,6 +144,15 @@ fn detect_layout(mut stream: Stream, selection: &Selection) -> Result<(Layout, I
     }
 }
 
+fn next_of_map(map: &mut JsonValues<Input>) -> Result<Option<Item>, ReadError> {
+    let Some((place, key, value)) = map.next_member()? else { return Ok(None) };
+    let bad = |problem: String| ReadError::at(Scope::Record, place, problem);
+    if key.is_empty() {
+        return Err(bad("its key is empty".to_owned()));
+    }
+    Ok(Some(Item { ttl_ms: 0, place, key: key.into(), value: content(value).map_err(bad)? }))
+}
+
 struct Json {
     values: JsonValues<Input>,
     selection: Selection,
@@ -146,6 +162,7 @@ struct Json {
 
 impl Json {
     fn next_item(&mut self, remarks: &mut Vec<String>) -> Result<Option<Item>, ReadError> {
+        let is_in_kvs = self.values.is_etcd();
         while let Some((place, text)) = self.values.next_object()? {
             let bad = |problem: String| ReadError::at(Scope::Record, place, problem);
             let object = Object::parse(text).map_err(bad)?;
@@ -170,13 +187,22 @@ impl Json {
                     let consul =
                         ". If the values are in Base64, as in Consul's files, pass --format consul instead";
                     let (fields, consul) = (object.field_list(), object.of_consul().map_or("", |_| consul));
-                    let problem = format!("name the key's field with --key; {place} has {fields}{consul}");
+                    let map = match is_first && self.values.is_alone()? {
+                        true => ". If each of these is a key, pass --format map instead",
+                        false => "",
+                    };
+                    let problem =
+                        format!("name the key's field with --key; {place} has {fields}{consul}{map}");
                     return Err(ReadError::new(Scope::Flags, problem));
                 }
             };
+            if let Some(problem) = plain_text(&object, pair.as_ref().ok(), &self.selection, is_in_kvs) {
+                return Err(ReadError::at(Scope::Flags, place, problem));
+            }
             let ttl_ms =
                 if self.selection.format == Some(Format::Evenkeel) { object.ttl_ms() } else { Ok(0) };
             let expires = object.expires(self.selection.format);
+            let has_session = expires && object.find("Session").is_some();
             let loses_flags = self.selection.format == Some(Format::Consul) && object.has_own_consul_flags();
             if let Some(name) = wrapped
                 && self.values.is_alone()?
@@ -195,6 +221,7 @@ impl Json {
                 let (cause, keeping) = match self.selection.format {
                     Some(Format::Etcd) => ("has a lease", ""),
                     Some(Format::Consul) => ("belongs to a session", ""),
+                    _ if has_session => ("belongs to a session", ""),
                     _ => ("has a TTL", "leave out --key and --format to keep TTLs, "),
                 };
                 let problem = format!(
@@ -219,6 +246,28 @@ impl Json {
     }
 }
 
+/// Why the values of an export may be plain text. Skipping this record would decode others that are Base64 by accident.
+fn plain_text(
+    object: &Object<'_>,
+    pair: Option<&(Bytes, Bytes)>,
+    selection: &Selection,
+    is_in_kvs: bool,
+) -> Option<String> {
+    let (key, value) = object.export_fields();
+    let is_doubted = selection.format == Some(Format::Consul) && !selection.as_written;
+    let (sign, otherwise) = match pair {
+        None => (format!("field {:?} is not Base64", object.unencoded(selection.format)?), "correct it"),
+        Some((_, decoded)) if is_doubted && object.has_accidental_base64(decoded) => {
+            (format!("field {value:?} looks like text, but is binary as Base64"), "pass --as-written")
+        }
+        Some(_) => return None,
+    };
+    let records = if is_in_kvs { " --records kvs" } else { "" };
+    Some(format!(
+        "{sign}; if the file's values are plain text, pass --format json{records} --key {key} --value {value}, and otherwise {otherwise}"
+    ))
+}
+
 /// Completes `selection` from the first object. Fails if the flags look like a mistake.
 fn recognise(first: &Object<'_>, selection: &mut Selection) -> Result<(), ReadError> {
     if first.begins_a_backup() {
@@ -226,7 +275,7 @@ fn recognise(first: &Object<'_>, selection: &mut Selection) -> Result<(), ReadEr
     }
     let Some(origin) = first.origin() else { return Ok(()) };
     match (origin, &selection.key) {
-        _ if selection.format.is_some_and(|format| format.is_export() && format != origin) => {
+        _ if selection.format.is_some_and(|format| format.has_own_keys() && format != origin) => {
             Err(ReadError::new(Scope::Flags, format!("it is an export of {origin}; leave out --format")))
         }
         _ if selection.format.is_some() => Ok(()),

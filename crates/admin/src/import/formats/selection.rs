@@ -15,6 +15,8 @@ pub enum Format {
     /// JSON objects: one per line, concatenated, pretty-printed or in an array
     #[value(alias = "jsonl", alias = "ndjson")]
     Json,
+    /// One JSON object whose members are the keys and their values
+    Map,
     /// A table with a header row, separated by commas, semicolons, tabs or bars
     Csv,
     /// A table with a header row, separated by tabs
@@ -28,9 +30,9 @@ pub enum Format {
 }
 
 impl Format {
-    /// Whether this is a store's export, which has keys and values of its own.
-    pub fn is_export(self) -> bool {
-        matches!(self, Self::Etcd | Self::Consul | Self::Evenkeel)
+    /// Whether this is a map or a store's export, which has keys and values of its own.
+    pub fn has_own_keys(self) -> bool {
+        matches!(self, Self::Map | Self::Etcd | Self::Consul | Self::Evenkeel)
     }
 }
 

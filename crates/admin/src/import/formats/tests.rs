@@ -1,5 +1,7 @@
 //! What each kind of input gives, and that the variants of a file give the clean file's records.
 
+mod plain;
+
 use std::io::Write;
 
 use rand::prelude::*;
@@ -163,10 +165,8 @@ fn exports_give_their_own_keys_and_values() {
     let sorted = format!("{:#}", etcd.parse::<Value>().unwrap());
     assert_eq!(as_format(sorted.as_str(), Format::Etcd), ["/a=1", "/b="]);
     assert_eq!(as_format(own, Format::Etcd), ["Input line 1: not the output of `etcdctl get -w json`"]);
-    assert_eq!(
-        as_format(r#"{"key":"a","value":"1"}"#, Format::Consul),
-        [r#"Record line 1: field "value" is not base64"#]
-    );
+    let plain = as_format(r#"{"key":"a","value":"1"}"#, Format::Consul).concat();
+    assert!(plain.starts_with(r#"Flags line 1: field "value" is not Base64"#), "{plain}");
     assert!(
         as_format(r#"{"event":"delete","key":"a","value":""}"#, Format::Evenkeel)[0].starts_with("Record ")
     );

@@ -25,7 +25,7 @@ const PREVIEW_RECORDS: usize = 10;
 pub struct ImportArgs {
     /// JSON, CSV, TSV or an export, plain or compressed with gzip or zstd; - reads standard input
     file: PathBuf,
-    /// Field or column that holds the key; user.id names a nested field. Exports need none
+    /// Field or column that holds the key; user.id names a nested field. Exports and maps need none
     #[arg(long, value_name = "FIELD")]
     key: Option<String>,
     /// Field or column that holds the value [default: the whole object or row, as JSON]
