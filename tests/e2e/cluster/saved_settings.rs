@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::Output;
 
 use evenkeel_harness::{ADMIN, Cluster, Secured, Spec, evenkeel, evenkeel_with, shell};
+use evenkeel_protocol::v1::Consistency;
 use serde_json::{Value, json};
 
 const ONE_BROKER: &str = "[cluster]\nreplication_factor = 1\n";
@@ -66,6 +67,32 @@ async fn paths_are_resolved_unless_data_is_at_the_literal_one() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_relative_data_directory_opens_data_but_never_begins_empty() {
+    let mut cluster = Cluster::start(Spec::new(1, 1)).await;
+    cluster.client().put("k", "v", None).await.unwrap();
+    cluster.stop(0).await;
+    let mut settings: toml::Table = std::fs::read_to_string(cluster.config_file(0)).unwrap().parse().unwrap();
+    settings.remove("data");
+    let elsewhere = tempfile::tempdir().unwrap();
+    let data = elsewhere.path().join("data");
+    std::fs::create_dir(&data).unwrap();
+    for words in ["broker", "broker --data-directory ./data", "broker rebuild --all"] {
+        let output =
+            run_in(elsewhere.path(), settings.to_string(), &[], &format!("{words} --config given")).await;
+        let remedy = format!("--data-directory {}", data.canonicalize().unwrap().display());
+        assert!(output.status.code() == Some(2) && stderr(&output).contains(&remedy), "{words}: {output:?}");
+        assert_eq!(data.read_dir().unwrap().count(), 0, "{words}");
+    }
+
+    let to_root = "../".repeat(std::env::current_dir().unwrap().components().count());
+    let relative = format!("{to_root}{}", cluster.data_directory(0).display());
+    cluster.brokers[0].set("data.directory", relative);
+    cluster.restart(0);
+    let record = cluster.client().get("k", Consistency::Linearizable).await.unwrap();
+    assert_eq!(record.unwrap().value, "v");
+}
+
 #[tokio::test]
 async fn unused_variables_get_a_warning_and_service_links_none() {
     let folder = tempfile::tempdir().unwrap();
@@ -103,7 +130,7 @@ async fn unusable_files_are_refused_with_their_cause() {
     let many_keys: String = (0..80_000).map(|key| format!("k{key} = 1\n")).collect();
     let with_port = "[cluster]\nbrokers = ['0=127.0.0.1:1']\n[network]\nhost = '127.0.0.1:26500'";
     let table: [(&[u8], &str, &str); 7] = [
-        (b"", "broker --config /dev/zero", "larger than the limit of 16 MiB"),
+        (b"", "broker --config /dev/zero", "larger than the limit of 1 MiB"),
         (many_keys.as_bytes(), "broker --config given", "k0 (given:1): not a known setting"),
         (b"\n# Gr\xf6\xdfe\n", "broker --config given", "line 2 is not UTF-8"),
         (

@@ -3,7 +3,7 @@
 use super::Server;
 
 /// What becomes of one of Zeebe's settings.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Counterpart {
     /// This key, with a value of this form.
     Key(&'static str, Form),
@@ -25,7 +25,7 @@ pub(crate) enum Connections {
     Cluster,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Form {
     Number,
     Switch,
@@ -36,7 +36,7 @@ pub(crate) enum Form {
 }
 
 /// A node's fields carry its index in the entry.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum FixedField {
     PartitionId,
     NodeId(usize),
@@ -70,6 +70,7 @@ const CLUSTER_TLS: Option<&str> = Some("security.transport-layer-security.cluste
 
 const GATEWAY: &[Row] = &[
     ("network.port", Some("api.grpc.port"), Counterpart::Key("network.port", Form::Number)),
+    ("cluster.contactPoint", None, Counterpart::ContactPoints(None)),
     ("security.enabled", Some("api.grpc.ssl.enabled"), Counterpart::Tls(Connections::Clients)),
     ("cluster.security.enabled", CLUSTER_TLS, Counterpart::Tls(Connections::Cluster)),
 ];
@@ -150,6 +151,11 @@ pub(super) fn squashed(name: &str) -> String {
 /// Whether the name is in the family of 8.8 and later, which overrides the older one.
 pub(crate) fn is_camundas(name: &str) -> bool {
     squashed(name).starts_with("camunda")
+}
+
+/// Whether this is a gateway's single contact point, which `initialContactPoints` has replaced.
+pub(super) fn is_older_contact_point(name: &str) -> bool {
+    squashed(name) == "zeebegatewayclustercontactpoint"
 }
 
 /// Whether a broker or gateway of Zeebe may have a setting of this name.
