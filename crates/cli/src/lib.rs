@@ -410,7 +410,11 @@ mod tests {
                 assert!(variable.starts_with("EVENKEEL_"), "{path} --{id}: {variable:?}");
                 let shared = matches!(
                     variable.as_str(),
-                    "EVENKEEL_OUTPUT" | "EVENKEEL_CONFIG" | "EVENKEEL_FENCE" | "EVENKEEL_LOCK"
+                    "EVENKEEL_OUTPUT"
+                        | "EVENKEEL_CONFIG"
+                        | "EVENKEEL_FENCE"
+                        | "EVENKEEL_LOCK"
+                        | "EVENKEEL_OUTER_LOCKS"
                 );
                 let before = named.insert(variable.clone(), format!("{path} --{id}"));
                 assert!(shared || before.is_none(), "{variable}: {path} --{id} and {before:?}");

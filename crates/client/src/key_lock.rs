@@ -87,6 +87,22 @@ impl Client {
         Self { scope: self.scope.clone().with_job_lock(lock), ..self.clone() }
     }
 
+    /// For the commands of a job under nested pool locks: each write is sent after this grant has been found held.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn in_job_under_grant(&self, fence: evenkeel_protocol::v1::Fence) -> Self {
+        Self { scope: self.scope.clone().with_outer_fence(fence), ..self.clone() }
+    }
+
+    /// For the commands of a job whose changes cannot carry its fence or its locks.
+    ///
+    /// # Errors
+    /// `Refused` with the reason `FENCED` if one of them has passed on.
+    #[doc(hidden)]
+    pub async fn check_job(&self) -> Result<(), ClientError> {
+        self.scope.check_job(&self.core).await
+    }
+
     async fn acquire_key(
         &self,
         key: Bytes,

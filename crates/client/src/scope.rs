@@ -29,8 +29,10 @@ pub(crate) struct Scope {
     locks: Vec<Held>,
     /// For those of the key locks that this process holds.
     sessions: Vec<Arc<dyn LockSession>>,
-    /// The key lock under which this process runs. Unlike the others, it does not confine writes to its partition.
-    job_lock: Option<Held>,
+    /// The key locks under which this process runs. Unlike the others, they do not confine writes to their partitions.
+    job_locks: Vec<Held>,
+    /// The grants under which this process runs besides `grant`. A write has one fence, so these are checked before it.
+    outer_fences: Vec<Fence>,
 }
 
 /// The lease of a pool's lock. Partitions learn of its end only from the next holder.
@@ -86,12 +88,21 @@ impl Scope {
         self
     }
 
-    pub(crate) fn with_job_lock(self, lock: Held) -> Self {
-        Self { job_lock: Some(lock), ..self }
+    pub(crate) fn with_job_lock(mut self, lock: Held) -> Self {
+        self.job_locks.push(lock);
+        self
+    }
+
+    pub(crate) fn with_outer_fence(mut self, fence: Fence) -> Self {
+        self.outer_fences.push(fence);
+        self
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.grant.is_none() && self.locks.is_empty() && self.job_lock.is_none()
+        self.grant.is_none()
+            && self.locks.is_empty()
+            && self.job_locks.is_empty()
+            && self.outer_fences.is_empty()
     }
 
     pub(crate) fn fence(&self) -> Option<Fence> {
@@ -120,30 +131,63 @@ impl Scope {
         deadline: Instant,
         operations: Vec<v3::BatchOperation>,
     ) -> Result<v3::WriteResponse, ClientError> {
+        if !self.outer_fences.is_empty() {
+            let keys = operations.iter().filter_map(v3::BatchOperation::key).take(1).cloned().collect();
+            Box::pin(self.check_outer_fences(core, keys)).await?;
+        }
         let operations = self.guarded(operations);
         let request = v3::WriteRequest { operations, request_id: Some(request_id), fence: self.fence() };
         let send = move |request: v3::WriteRequest| async move {
             let route = &mut core.gateways.first();
             Box::pin(core.call_until(route, deadline, 0, call, request, send_write)).await
         };
-        if let Some(lock) = &self.job_lock {
-            // Only the gateway knows where keys are. It applies nothing of a batch that it refuses.
+        // Only the gateway knows where keys are. It applies nothing of a batch that it refuses. So this tries all of the
+        // job's locks in the batch, and then one at a time, once each has been found held.
+        let all = &self.job_locks[..];
+        let fewer = all.rchunks(1).filter(|_| all.len() > 1);
+        for inside in std::iter::once(all).filter(|all| !all.is_empty()).chain(fewer).collect::<Vec<_>>() {
             let mut checked = request.clone();
-            checked.operations.insert(0, check(lock));
+            checked.operations.splice(..0, inside.iter().map(check));
             match send(checked).await {
-                Err(error) if cannot_guard(&error) => {}
-                outcome => return without_checks(call, outcome, self.locks.len() + 1),
+                Err(error) if cannot_guard(&error, inside.len()) => {}
+                outcome => return without_checks(call, outcome, self.locks.len() + inside.len()),
             }
-            match send(v3::WriteRequest { operations: vec![check(lock)], ..Default::default() }).await {
-                Err(error) if cannot_guard(&error) => {}
-                Err(error) if error.is_precondition_failed() => {
-                    return Err(ClientError::fenced(call, LOCK_ENDED));
+            if inside.len() == all.len() {
+                for lock in all {
+                    check_alone(core, call, deadline, lock).await?;
                 }
-                Err(error) => return Err(error),
-                Ok(_) => {}
             }
         }
         without_checks(call, send(request).await, self.locks.len())
+    }
+
+    /// Fails if a grant or a key lock of the job has passed on.
+    pub(crate) async fn check_job(&self, core: &Core) -> Result<(), ClientError> {
+        self.raise(core, Vec::new(), Vec::new()).await?;
+        self.check_outer_fences(core, Vec::new()).await?;
+        for lock in &self.job_locks {
+            check_alone(core, "check the lock", core.deadline(), lock).await?;
+        }
+        Ok(())
+    }
+
+    /// Asks the partitions of these keys, or all. A grant of another cluster passes, and so does one of a pool that the
+    /// caller may not use.
+    async fn check_outer_fences(&self, core: &Core, keys: Vec<Bytes>) -> Result<(), ClientError> {
+        for fence in &self.outer_fences {
+            let request = RaiseFenceRequest {
+                fence: Some(fence.clone()),
+                partition_ids: Vec::new(),
+                keys: keys.clone(),
+            };
+            if let Err(error) = raise_fence(core, request).await
+                && !error.has_reason("BAD_FENCE")
+                && !matches!(error.code(), Some(Code::NotFound | Code::PermissionDenied))
+            {
+                return Err(error);
+            }
+        }
+        Ok(())
     }
 
     /// Checks the locks first. A put to one of them changes only its value.
@@ -200,21 +244,41 @@ impl Scope {
         let Some(grant) = &self.grant else { return Ok(()) };
         let all = (partition_ids.is_empty() && keys.is_empty()).then_some(0);
         let request = RaiseFenceRequest { fence: self.fence(), partition_ids, keys };
-        let send = |link: Link, request| async move { pools(link.channel).raise_fence(request).await };
-        let response = Box::pin(core.call("raise_fence", request, send)).await?;
+        let response = raise_fence(core, request).await?;
         Arc::make_mut(&mut grant.raised.lock()).extend(response.partition_ids.into_iter().chain(all));
         Ok(())
     }
+}
+
+/// Fails if the lock has passed on. One that this caller cannot check here passes.
+async fn check_alone(
+    core: &Core,
+    call: &'static str,
+    deadline: Instant,
+    lock: &Held,
+) -> Result<(), ClientError> {
+    let request = v3::WriteRequest { operations: vec![check(lock)], ..Default::default() };
+    let route = &mut core.gateways.first();
+    match Box::pin(core.call_until(route, deadline, 0, call, request, send_write)).await {
+        Err(error) if cannot_guard(&error, 1) => Ok(()),
+        Err(error) if error.is_precondition_failed() => Err(ClientError::fenced(call, LOCK_ENDED)),
+        checked => checked.map(drop),
+    }
+}
+
+async fn raise_fence(core: &Core, request: RaiseFenceRequest) -> Result<v1::RaiseFenceResponse, ClientError> {
+    let send = |link: Link, request| async move { pools(link.channel).raise_fence(request).await };
+    Box::pin(core.call("raise_fence", request, send)).await
 }
 
 fn check(lock: &Held) -> v3::BatchOperation {
     Operation::check(lock.key.clone(), lock.revision.unwrap_or_default()).into()
 }
 
-/// Whether a batch may have been refused only because it begins with the check of a lock: it then spans partitions or
-/// is too large, the caller may not read the lock, or the lock is another cluster's.
-fn cannot_guard(error: &ClientError) -> bool {
-    let is_foreign = error.failed_operation() == Some(0)
+/// Whether a batch may have been refused only because it begins with so many `checks` of locks: it then spans partitions
+/// or is too large, the caller may not read a lock, or a lock is another cluster's.
+fn cannot_guard(error: &ClientError, checks: usize) -> bool {
+    let is_foreign = error.failed_operation().is_some_and(|index| index < checks)
         && error.refusal().is_some_and(|refusal| refusal.metadata.contains_key("cluster_uuid"));
     is_foreign
         || error.code() == Some(Code::PermissionDenied)

@@ -227,6 +227,41 @@ async fn a_key_lock_guards_its_jobs_writes() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_job_that_has_outlived_a_lock_changes_nothing() {
+    let (cluster, folder) = (Cluster::start_balanced(Spec::new(1, 2)).await, tempfile::tempdir().unwrap());
+    cluster.wait_for_version("0.5").await;
+    let file = folder.path().join("backup.zst").display().to_string();
+    printed(&cluster, &format!("evenkeel put a earlier && evenkeel put b earlier && evenkeel backup {file}"))
+        .await;
+    let restore = |prefix| format!("evenkeel restore {file} --prefix {prefix} --overwrite");
+    for (kind, variable) in [("", "EVENKEEL_FENCE"), ("--key", "EVENKEEL_LOCK")] {
+        let [outer, inner] =
+            ["outer", "inner"].map(|name| format!("evenkeel lock {kind} {name} --timeout 2m --"));
+        printed(&cluster, "evenkeel put a later && evenkeel put b later").await;
+        for key in ["a", "b"] {
+            printed(&cluster, &format!("{outer} {inner} {}", restore(key))).await;
+            assert_eq!(printed(&cluster, &format!("evenkeel get {key}")).await, "earlier");
+        }
+
+        let held = printed(&cluster, &format!("{outer} printenv {variable}")).await;
+        printed(&cluster, &format!("{outer} sh -c 'evenkeel put a later && evenkeel put b later'")).await;
+        for late in [
+            restore("a"),
+            format!("evenkeel restore {file} --overwrite"),
+            "evenkeel restore --abandon".to_owned(),
+            "evenkeel colocate add orders/".to_owned(),
+            format!("{inner} evenkeel put a late"),
+            format!("{inner} evenkeel lock {kind} third --timeout 2m -- evenkeel put b late"),
+        ] {
+            let (_, reported) = ends(&cluster, &format!("{variable}={} {late}", held.trim()), 1).await;
+            assert!(reported.contains("passed"), "{variable}, {late}: {reported}");
+        }
+        assert_eq!(printed(&cluster, "evenkeel get a && evenkeel get b").await, "laterlater");
+        assert_eq!(cluster.client().unfinished_restore().await.unwrap(), None);
+    }
+}
+
 /// Lists this many records as a table, and returns the command's peak memory in KiB shortly before its end.
 fn peak_kib_of_list(cluster: &Cluster, records: usize) -> u64 {
     // These rows overfill the pipe, so the process still runs when it is measured.

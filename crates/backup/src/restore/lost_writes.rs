@@ -38,6 +38,8 @@ const AFTER_A_RESTORE: &str = "If the loss came soon after a restore, repeat tha
 #[derive(Clone, Copy)]
 pub struct LostWrites<'a> {
     pub client: &'a Client,
+    /// Writes and deletes the records.
+    pub writer: &'a Client,
     /// Only these partitions; empty for all.
     pub partitions: &'a BTreeSet<u32>,
     /// `Keep` writes missing records even if they may have been deleted since the recovery. Replacing undoes every
@@ -237,6 +239,7 @@ impl LostWrites<'_> {
         let in_flight = self.in_flight.min(GETS_IN_FLIGHT_MAX);
         let repair = Repair {
             client,
+            writer: self.writer,
             prepared: &prepared,
             behind: &behind,
             overwrite,
@@ -392,8 +395,15 @@ mod tests {
             let directory = Directory::open(folder.path(), None).unwrap();
             let last = last_summary(folder.path(), directory.chains.last().unwrap()).unwrap();
             let refused = [Existing::Fail, Existing::ReplaceUnlessLocked].map(|existing| {
-                let lost =
-                    LostWrites { client, partitions, existing, in_flight: 1, dry_run: false, lists: false };
+                let lost = LostWrites {
+                    client,
+                    writer: client,
+                    partitions,
+                    existing,
+                    in_flight: 1,
+                    dry_run: false,
+                    lists: false,
+                };
                 lost.refuse_undoing_a_repair(&directory, &last).is_err()
             });
             assert_eq!(refused, [false, is_refused]);

@@ -49,6 +49,9 @@ use crate::preflight::{Plan, started_topology};
 use crate::progress::Progress;
 use crate::selection::Only;
 
+/// Derives the client whose writes carry the fence and the locks of the job that a restore runs in.
+type Guard = dyn Fn(Client) -> Client + Send + Sync;
+
 /// A restore into a cluster.
 pub struct Restore {
     /// A file, a directory, or `-` for standard input.
@@ -79,6 +82,8 @@ pub struct Restore {
     pub as_if_empty: bool,
     /// Most writes in flight.
     pub in_flight: usize,
+    /// Derives the client that writes the records, from the one that does all else.
+    pub guard: Box<Guard>,
     pub output: Output,
 }
 
@@ -89,8 +94,10 @@ impl Restore {
         input.survivors = Survivors::open(&self.file, &self.survivors, &self.prefer, self.diff)?;
         let dry_run = self.dry_run || self.diff;
         if self.lost_writes {
+            let client = &connect(connection, self.in_flight).await?;
             let lost = LostWrites {
-                client: &connect(connection, self.in_flight).await?,
+                client,
+                writer: &(self.guard)(client.clone()),
                 partitions: &self.partitions,
                 // With any flag, it lists what the repair leaves without --overwrite.
                 existing: if self.diff { Existing::Keep } else { self.existing },
@@ -116,6 +123,7 @@ impl Restore {
             prefix: self.prefix,
             only: None,
             writers: self.in_flight,
+            guard: &*self.guard,
             tally: &tally,
         };
         if self.as_if_empty {
@@ -172,6 +180,7 @@ struct Restorer<'a> {
     prefix: Bytes,
     only: Option<Only>,
     writers: usize,
+    guard: &'a Guard,
     tally: &'a Arc<Tally>,
 }
 
@@ -414,7 +423,7 @@ impl Restorer<'_> {
         let (count, existing, tally) = (self.writers, self.existing, Arc::clone(self.tally));
         let writers =
             Writers { count, existing, too_large: TooLarge::Fail, bar: progress.bar.clone(), tally };
-        writers.write(client, prepared.records()).await?;
+        writers.write(&(self.guard)(client.clone()), prepared.records()).await?;
         let mut lost = present::recovered_between(&before, &client.topology().await?.partitions);
         lost.retain(|id| self.only.as_ref().is_none_or(|only| only.partitions.contains(id)));
         if lost.is_empty() {

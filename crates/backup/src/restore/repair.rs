@@ -66,6 +66,8 @@ impl Counts {
 #[derive(Clone, Copy)]
 pub struct Repair<'a> {
     pub client: &'a Client,
+    /// Writes and deletes the records.
+    pub writer: &'a Client,
     /// The backup's records of the partitions that are `behind`.
     pub prepared: &'a Prepared,
     /// Each with the position that the backup has for its keys.
@@ -93,7 +95,8 @@ impl Repair<'_> {
             let is_changed = changed.contains(&item.key)?;
             Ok::<_, Error>(Box::pin(async move {
                 let permit = window.admit(item.key.len() + item.value.len()).await;
-                Repair { client: &permit.client(self.client), ..self }.put(item, is_changed).await
+                let (client, writer) = (&permit.client(self.client), &permit.client(self.writer));
+                Repair { client, writer, ..self }.put(item, is_changed).await
             }))
         });
         let mut puts = stream::iter(puts).try_buffer_unordered(self.in_flight);
@@ -175,7 +178,7 @@ impl Repair<'_> {
         if self.dry_run {
             return Ok(outcome);
         }
-        match Box::pin(self.client.write([operation])).await {
+        match Box::pin(self.writer.write([operation])).await {
             Ok(_) => Ok(outcome),
             Err(error)
                 if error.is_precondition_failed()

@@ -42,7 +42,14 @@ async fn restore_prefix(
     prefix: &'static str,
 ) -> (String, [u64; 3]) {
     let (client, tally) = (gateway.client().await, Arc::<Tally>::default());
-    let restore = Restorer { existing, prefix: prefix.into(), only: None, writers: 4, tally: &tally };
+    let restore = Restorer {
+        existing,
+        prefix: prefix.into(),
+        only: None,
+        writers: 4,
+        guard: &|client| client,
+        tally: &tally,
+    };
     let result = Box::pin(async {
         let prepared = restore.prepare(&client, Input::open(file.path(), None, None)?).await?;
         restore.write(&client, &prepared, RestoreSource::default()).await

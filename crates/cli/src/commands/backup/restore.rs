@@ -11,6 +11,7 @@ use evenkeel_admin::import::writers::{Existing, IN_FLIGHT_MAX};
 use evenkeel_admin::output::format::Output;
 use evenkeel_backup::{Restore, abandon_restore, parse_cluster};
 
+use crate::commands::records::fence::FenceArgs;
 use crate::commands::records::keys::KeyEncodingArgs;
 use crate::exit_codes::Exit;
 use crate::partition_range::partitions;
@@ -81,6 +82,10 @@ pub struct RestoreArgs {
 }
 
 pub async fn run(args: RestoreArgs, connection: &Connection) -> Result<(), Failure> {
+    let job = FenceArgs::of_job()?;
+    if !args.diff && !args.as_if_empty {
+        job.check(connection).await?;
+    }
     let file = match args.file {
         Some(file) => file,
         None if args.abandon => {
@@ -115,6 +120,7 @@ pub async fn run(args: RestoreArgs, connection: &Connection) -> Result<(), Failu
         dry_run: args.dry_run,
         as_if_empty: args.as_if_empty,
         in_flight: usize::from(args.in_flight),
+        guard: Box::new(move |client| job.on(client)),
         output: args.output,
     };
     restore.run(connection).await.map_err(Exit::into_failure)

@@ -16,7 +16,7 @@ use rustix::fs::{Access, access};
 use tokio::process::Command;
 
 use crate::commands::pools::job::Job;
-use crate::commands::records::fence::FENCE_VARIABLE;
+use crate::commands::records::fence::{FENCE_VARIABLE, FenceArgs, OUTER_VARIABLE};
 
 pub const TOKEN_VARIABLE: &str = "EVENKEEL_FENCE_TOKEN";
 const TIMEOUT_MIN: Duration = Duration::from_secs(2);
@@ -62,6 +62,8 @@ pub struct Launcher {
     grace: Duration,
     /// The command's own calls of `evenkeel` reach the same cluster through these.
     connection: Vec<(&'static str, Option<OsString>)>,
+    /// The locks of the job that this process runs in. They guard the command too.
+    inherited: FenceArgs,
 }
 
 impl Launcher {
@@ -83,7 +85,7 @@ impl Launcher {
                 "{program} is not an executable file, or not in PATH; for a shell's syntax, write -- sh -c '...'"
             )));
         }
-        Ok(Self { args, grace, connection: connection.variables() })
+        Ok(Self { args, grace, connection: connection.variables(), inherited: FenceArgs::of_job()? })
     }
 
     /// Options whose lease ends early enough for the command to be stopped before the timeout.
@@ -134,6 +136,7 @@ impl Launcher {
                 };
             }
             command.envs(variables.iter().cloned());
+            command.envs(self.inherited.outer_for(variables).map(|outer| (OUTER_VARIABLE, outer)));
         };
         Job::start(&self.args.command, self.grace, prepare)
             .map_err(|error| self.not_started(&error.to_string()))

@@ -9,6 +9,7 @@ use evenkeel_admin::output::tables::table;
 use evenkeel_input::escape;
 use serde_json::json;
 
+use super::fence::FenceArgs;
 use crate::commands::confirmation;
 
 #[derive(Debug, Subcommand)]
@@ -49,6 +50,7 @@ pub async fn run(part: Part, connection: &Connection) -> Result<(), Failure> {
             if warning.is_some() && !yes {
                 confirmation::ask("declare it for good?", "nothing was declared")?;
             }
+            FenceArgs::of_job()?.check(connection).await?;
             (connection.client().await?.colocate(prefix, segments).await?, shown)
         }
         Part::List(shown) => (connection.client().await?.keyspace().await?.colocations, shown),

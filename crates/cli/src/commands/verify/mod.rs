@@ -17,6 +17,8 @@ use evenkeel_api::verify::{Verdict, VerifyProgress, VerifyResult};
 use evenkeel_protocol::SYSTEM_GROUP;
 use serde_json::{Value, json};
 
+use crate::commands::records::fence::FenceArgs;
+
 #[derive(Args, Debug)]
 pub struct VerifyArgs {
     /// Only this partition, 0 for the system group; may be repeated [default: all]
@@ -44,6 +46,7 @@ pub async fn run(args: VerifyArgs, connection: &Connection) -> Result<(), Failur
         let step = format!("partition {partition} ({} of {})", done + 1, partitions.len());
         let (mut verified, mut raw) = verify(&api, partition, &step, args.output).await?;
         if args.repair && verified.misplaced.as_ref().is_some_and(|found| found.count > 0) {
+            FenceArgs::of_job()?.check(connection).await?;
             note(format_args!(
                 "repairing partition {partition}: watches, mirrors and exporters see a delete for each misplaced record, so \
                  start them again from a list afterwards"
