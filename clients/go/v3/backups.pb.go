@@ -325,7 +325,10 @@ func (x *BeginRestoreResponse) GetOwnedShards() uint32 {
 type EndRestoreRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The mark of another restore stays. 0 abandons any restore.
-	RestoreId     uint64 `protobuf:"varint,1,opt,name=restore_id,json=restoreId,proto3" json:"restore_id,omitempty"`
+	RestoreId uint64 `protobuf:"varint,1,opt,name=restore_id,json=restoreId,proto3" json:"restore_id,omitempty"`
+	// The losses that are repaired or given up, from GetOwnersResponse. Only their partitions serve again. If it names any,
+	// the id 0 leaves the mark alone. If it is absent, all partitions serve again.
+	Settled       *Losses `protobuf:"bytes,2,opt,name=settled,proto3" json:"settled,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -367,6 +370,58 @@ func (x *EndRestoreRequest) GetRestoreId() uint64 {
 	return 0
 }
 
+func (x *EndRestoreRequest) GetSettled() *Losses {
+	if x != nil {
+		return x.Settled
+	}
+	return nil
+}
+
+type Losses struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// By partition, the id of its last recovery from a loss.
+	RecoveryIds   map[uint32]uint64 `protobuf:"bytes,1,rep,name=recovery_ids,json=recoveryIds,proto3" json:"recovery_ids,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Losses) Reset() {
+	*x = Losses{}
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Losses) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Losses) ProtoMessage() {}
+
+func (x *Losses) ProtoReflect() protoreflect.Message {
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Losses.ProtoReflect.Descriptor instead.
+func (*Losses) Descriptor() ([]byte, []int) {
+	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *Losses) GetRecoveryIds() map[uint32]uint64 {
+	if x != nil {
+		return x.RecoveryIds
+	}
+	return nil
+}
+
 type EndRestoreResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Whether there was a mark before the call, and after it.
@@ -378,7 +433,7 @@ type EndRestoreResponse struct {
 
 func (x *EndRestoreResponse) Reset() {
 	*x = EndRestoreResponse{}
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[6]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -390,7 +445,7 @@ func (x *EndRestoreResponse) String() string {
 func (*EndRestoreResponse) ProtoMessage() {}
 
 func (x *EndRestoreResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[6]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -403,7 +458,7 @@ func (x *EndRestoreResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndRestoreResponse.ProtoReflect.Descriptor instead.
 func (*EndRestoreResponse) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{6}
+	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *EndRestoreResponse) GetWasMarked() bool {
@@ -428,7 +483,7 @@ type GetRestoreRequest struct {
 
 func (x *GetRestoreRequest) Reset() {
 	*x = GetRestoreRequest{}
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[7]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -440,7 +495,7 @@ func (x *GetRestoreRequest) String() string {
 func (*GetRestoreRequest) ProtoMessage() {}
 
 func (x *GetRestoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[7]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -453,7 +508,7 @@ func (x *GetRestoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRestoreRequest.ProtoReflect.Descriptor instead.
 func (*GetRestoreRequest) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{7}
+	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{8}
 }
 
 type GetRestoreResponse struct {
@@ -466,7 +521,7 @@ type GetRestoreResponse struct {
 
 func (x *GetRestoreResponse) Reset() {
 	*x = GetRestoreResponse{}
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[8]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -478,7 +533,7 @@ func (x *GetRestoreResponse) String() string {
 func (*GetRestoreResponse) ProtoMessage() {}
 
 func (x *GetRestoreResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[8]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -491,7 +546,7 @@ func (x *GetRestoreResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRestoreResponse.ProtoReflect.Descriptor instead.
 func (*GetRestoreResponse) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{8}
+	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *GetRestoreResponse) GetSource() string {
@@ -509,7 +564,7 @@ type GetOwnersRequest struct {
 
 func (x *GetOwnersRequest) Reset() {
 	*x = GetOwnersRequest{}
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[9]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -521,7 +576,7 @@ func (x *GetOwnersRequest) String() string {
 func (*GetOwnersRequest) ProtoMessage() {}
 
 func (x *GetOwnersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[9]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -534,7 +589,7 @@ func (x *GetOwnersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOwnersRequest.ProtoReflect.Descriptor instead.
 func (*GetOwnersRequest) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{9}
+	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{10}
 }
 
 type GetOwnersResponse struct {
@@ -544,13 +599,16 @@ type GetOwnersResponse struct {
 	PartitionsCount      uint32 `protobuf:"varint,2,opt,name=partitions_count,json=partitionsCount,proto3" json:"partitions_count,omitempty"`
 	// During a doubling, the new partitions whose keys are still in partition `id - partitions_count / 2`.
 	WaitingPartitionIds []uint32 `protobuf:"varint,3,rep,packed,name=waiting_partition_ids,json=waitingPartitionIds,proto3" json:"waiting_partition_ids,omitempty"`
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	// The partitions that refuse applications until their lost writes are restored or given up. If the gateway has not been
+	// able to read the system group, all that have had a loss.
+	Unrestored    *Losses `protobuf:"bytes,4,opt,name=unrestored,proto3" json:"unrestored,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GetOwnersResponse) Reset() {
 	*x = GetOwnersResponse{}
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[10]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -562,7 +620,7 @@ func (x *GetOwnersResponse) String() string {
 func (*GetOwnersResponse) ProtoMessage() {}
 
 func (x *GetOwnersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[10]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -575,7 +633,7 @@ func (x *GetOwnersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOwnersResponse.ProtoReflect.Descriptor instead.
 func (*GetOwnersResponse) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{10}
+	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *GetOwnersResponse) GetFirstPartitionsCount() uint32 {
@@ -599,6 +657,13 @@ func (x *GetOwnersResponse) GetWaitingPartitionIds() []uint32 {
 	return nil
 }
 
+func (x *GetOwnersResponse) GetUnrestored() *Losses {
+	if x != nil {
+		return x.Unrestored
+	}
+	return nil
+}
+
 type FollowerReport struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	ClusterUuid string                 `protobuf:"bytes,1,opt,name=cluster_uuid,json=clusterUuid,proto3" json:"cluster_uuid,omitempty"`
@@ -615,7 +680,7 @@ type FollowerReport struct {
 
 func (x *FollowerReport) Reset() {
 	*x = FollowerReport{}
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[11]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -627,7 +692,7 @@ func (x *FollowerReport) String() string {
 func (*FollowerReport) ProtoMessage() {}
 
 func (x *FollowerReport) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[11]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -640,7 +705,7 @@ func (x *FollowerReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FollowerReport.ProtoReflect.Descriptor instead.
 func (*FollowerReport) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{11}
+	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *FollowerReport) GetClusterUuid() string {
@@ -679,7 +744,7 @@ type ReportFollowerResponse struct {
 
 func (x *ReportFollowerResponse) Reset() {
 	*x = ReportFollowerResponse{}
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[12]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -691,7 +756,7 @@ func (x *ReportFollowerResponse) String() string {
 func (*ReportFollowerResponse) ProtoMessage() {}
 
 func (x *ReportFollowerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[12]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -704,7 +769,7 @@ func (x *ReportFollowerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportFollowerResponse.ProtoReflect.Descriptor instead.
 func (*ReportFollowerResponse) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{12}
+	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{13}
 }
 
 type ForgetFollowerRequest struct {
@@ -716,7 +781,7 @@ type ForgetFollowerRequest struct {
 
 func (x *ForgetFollowerRequest) Reset() {
 	*x = ForgetFollowerRequest{}
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[13]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -728,7 +793,7 @@ func (x *ForgetFollowerRequest) String() string {
 func (*ForgetFollowerRequest) ProtoMessage() {}
 
 func (x *ForgetFollowerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[13]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -741,7 +806,7 @@ func (x *ForgetFollowerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForgetFollowerRequest.ProtoReflect.Descriptor instead.
 func (*ForgetFollowerRequest) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{13}
+	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ForgetFollowerRequest) GetName() string {
@@ -759,7 +824,7 @@ type ForgetFollowerResponse struct {
 
 func (x *ForgetFollowerResponse) Reset() {
 	*x = ForgetFollowerResponse{}
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[14]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -771,7 +836,7 @@ func (x *ForgetFollowerResponse) String() string {
 func (*ForgetFollowerResponse) ProtoMessage() {}
 
 func (x *ForgetFollowerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[14]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -784,7 +849,7 @@ func (x *ForgetFollowerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForgetFollowerResponse.ProtoReflect.Descriptor instead.
 func (*ForgetFollowerResponse) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{14}
+	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{15}
 }
 
 var File_evenkeel_v3_backups_proto protoreflect.FileDescriptor
@@ -820,10 +885,16 @@ const file_evenkeel_v3_backups_proto_rawDesc = "" +
 	"restore_id\x18\x01 \x01(\x04R\trestoreId\x12\x16\n" +
 	"\x06source\x18\x02 \x01(\tR\x06source\"9\n" +
 	"\x14BeginRestoreResponse\x12!\n" +
-	"\fowned_shards\x18\x01 \x01(\rR\vownedShards\"2\n" +
+	"\fowned_shards\x18\x01 \x01(\rR\vownedShards\"a\n" +
 	"\x11EndRestoreRequest\x12\x1d\n" +
 	"\n" +
-	"restore_id\x18\x01 \x01(\x04R\trestoreId\"P\n" +
+	"restore_id\x18\x01 \x01(\x04R\trestoreId\x12-\n" +
+	"\asettled\x18\x02 \x01(\v2\x13.evenkeel.v3.LossesR\asettled\"\x91\x01\n" +
+	"\x06Losses\x12G\n" +
+	"\frecovery_ids\x18\x01 \x03(\v2$.evenkeel.v3.Losses.RecoveryIdsEntryR\vrecoveryIds\x1a>\n" +
+	"\x10RecoveryIdsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"P\n" +
 	"\x12EndRestoreResponse\x12\x1d\n" +
 	"\n" +
 	"was_marked\x18\x01 \x01(\bR\twasMarked\x12\x1b\n" +
@@ -832,11 +903,14 @@ const file_evenkeel_v3_backups_proto_rawDesc = "" +
 	"\x12GetRestoreResponse\x12\x1b\n" +
 	"\x06source\x18\x01 \x01(\tH\x00R\x06source\x88\x01\x01B\t\n" +
 	"\a_source\"\x12\n" +
-	"\x10GetOwnersRequest\"\xa8\x01\n" +
+	"\x10GetOwnersRequest\"\xdd\x01\n" +
 	"\x11GetOwnersResponse\x124\n" +
 	"\x16first_partitions_count\x18\x01 \x01(\rR\x14firstPartitionsCount\x12)\n" +
 	"\x10partitions_count\x18\x02 \x01(\rR\x0fpartitionsCount\x122\n" +
-	"\x15waiting_partition_ids\x18\x03 \x03(\rR\x13waitingPartitionIds\"\x87\x01\n" +
+	"\x15waiting_partition_ids\x18\x03 \x03(\rR\x13waitingPartitionIds\x123\n" +
+	"\n" +
+	"unrestored\x18\x04 \x01(\v2\x13.evenkeel.v3.LossesR\n" +
+	"unrestored\"\x87\x01\n" +
 	"\x0eFollowerReport\x12!\n" +
 	"\fcluster_uuid\x18\x01 \x01(\tR\vclusterUuid\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x19\n" +
@@ -871,7 +945,7 @@ func file_evenkeel_v3_backups_proto_rawDescGZIP() []byte {
 	return file_evenkeel_v3_backups_proto_rawDescData
 }
 
-var file_evenkeel_v3_backups_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
+var file_evenkeel_v3_backups_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_evenkeel_v3_backups_proto_goTypes = []any{
 	(*HistoryRequest)(nil),         // 0: evenkeel.v3.HistoryRequest
 	(*History)(nil),                // 1: evenkeel.v3.History
@@ -879,42 +953,47 @@ var file_evenkeel_v3_backups_proto_goTypes = []any{
 	(*BeginRestoreRequest)(nil),    // 3: evenkeel.v3.BeginRestoreRequest
 	(*BeginRestoreResponse)(nil),   // 4: evenkeel.v3.BeginRestoreResponse
 	(*EndRestoreRequest)(nil),      // 5: evenkeel.v3.EndRestoreRequest
-	(*EndRestoreResponse)(nil),     // 6: evenkeel.v3.EndRestoreResponse
-	(*GetRestoreRequest)(nil),      // 7: evenkeel.v3.GetRestoreRequest
-	(*GetRestoreResponse)(nil),     // 8: evenkeel.v3.GetRestoreResponse
-	(*GetOwnersRequest)(nil),       // 9: evenkeel.v3.GetOwnersRequest
-	(*GetOwnersResponse)(nil),      // 10: evenkeel.v3.GetOwnersResponse
-	(*FollowerReport)(nil),         // 11: evenkeel.v3.FollowerReport
-	(*ReportFollowerResponse)(nil), // 12: evenkeel.v3.ReportFollowerResponse
-	(*ForgetFollowerRequest)(nil),  // 13: evenkeel.v3.ForgetFollowerRequest
-	(*ForgetFollowerResponse)(nil), // 14: evenkeel.v3.ForgetFollowerResponse
-	nil,                            // 15: evenkeel.v3.HistoryRequest.AfterEntry
-	nil,                            // 16: evenkeel.v3.History.PartitionsEntry
+	(*Losses)(nil),                 // 6: evenkeel.v3.Losses
+	(*EndRestoreResponse)(nil),     // 7: evenkeel.v3.EndRestoreResponse
+	(*GetRestoreRequest)(nil),      // 8: evenkeel.v3.GetRestoreRequest
+	(*GetRestoreResponse)(nil),     // 9: evenkeel.v3.GetRestoreResponse
+	(*GetOwnersRequest)(nil),       // 10: evenkeel.v3.GetOwnersRequest
+	(*GetOwnersResponse)(nil),      // 11: evenkeel.v3.GetOwnersResponse
+	(*FollowerReport)(nil),         // 12: evenkeel.v3.FollowerReport
+	(*ReportFollowerResponse)(nil), // 13: evenkeel.v3.ReportFollowerResponse
+	(*ForgetFollowerRequest)(nil),  // 14: evenkeel.v3.ForgetFollowerRequest
+	(*ForgetFollowerResponse)(nil), // 15: evenkeel.v3.ForgetFollowerResponse
+	nil,                            // 16: evenkeel.v3.HistoryRequest.AfterEntry
+	nil,                            // 17: evenkeel.v3.History.PartitionsEntry
+	nil,                            // 18: evenkeel.v3.Losses.RecoveryIdsEntry
 }
 var file_evenkeel_v3_backups_proto_depIdxs = []int32{
-	15, // 0: evenkeel.v3.HistoryRequest.after:type_name -> evenkeel.v3.HistoryRequest.AfterEntry
-	16, // 1: evenkeel.v3.History.partitions:type_name -> evenkeel.v3.History.PartitionsEntry
-	11, // 2: evenkeel.v3.History.followers:type_name -> evenkeel.v3.FollowerReport
-	2,  // 3: evenkeel.v3.History.PartitionsEntry.value:type_name -> evenkeel.v3.PartitionHistory
-	3,  // 4: evenkeel.v3.Backups.BeginRestore:input_type -> evenkeel.v3.BeginRestoreRequest
-	5,  // 5: evenkeel.v3.Backups.EndRestore:input_type -> evenkeel.v3.EndRestoreRequest
-	7,  // 6: evenkeel.v3.Backups.GetRestore:input_type -> evenkeel.v3.GetRestoreRequest
-	9,  // 7: evenkeel.v3.Backups.GetOwners:input_type -> evenkeel.v3.GetOwnersRequest
-	11, // 8: evenkeel.v3.Backups.ReportFollower:input_type -> evenkeel.v3.FollowerReport
-	13, // 9: evenkeel.v3.Backups.ForgetFollower:input_type -> evenkeel.v3.ForgetFollowerRequest
-	0,  // 10: evenkeel.v3.Histories.Get:input_type -> evenkeel.v3.HistoryRequest
-	4,  // 11: evenkeel.v3.Backups.BeginRestore:output_type -> evenkeel.v3.BeginRestoreResponse
-	6,  // 12: evenkeel.v3.Backups.EndRestore:output_type -> evenkeel.v3.EndRestoreResponse
-	8,  // 13: evenkeel.v3.Backups.GetRestore:output_type -> evenkeel.v3.GetRestoreResponse
-	10, // 14: evenkeel.v3.Backups.GetOwners:output_type -> evenkeel.v3.GetOwnersResponse
-	12, // 15: evenkeel.v3.Backups.ReportFollower:output_type -> evenkeel.v3.ReportFollowerResponse
-	14, // 16: evenkeel.v3.Backups.ForgetFollower:output_type -> evenkeel.v3.ForgetFollowerResponse
-	1,  // 17: evenkeel.v3.Histories.Get:output_type -> evenkeel.v3.History
-	11, // [11:18] is the sub-list for method output_type
-	4,  // [4:11] is the sub-list for method input_type
-	4,  // [4:4] is the sub-list for extension type_name
-	4,  // [4:4] is the sub-list for extension extendee
-	0,  // [0:4] is the sub-list for field type_name
+	16, // 0: evenkeel.v3.HistoryRequest.after:type_name -> evenkeel.v3.HistoryRequest.AfterEntry
+	17, // 1: evenkeel.v3.History.partitions:type_name -> evenkeel.v3.History.PartitionsEntry
+	12, // 2: evenkeel.v3.History.followers:type_name -> evenkeel.v3.FollowerReport
+	6,  // 3: evenkeel.v3.EndRestoreRequest.settled:type_name -> evenkeel.v3.Losses
+	18, // 4: evenkeel.v3.Losses.recovery_ids:type_name -> evenkeel.v3.Losses.RecoveryIdsEntry
+	6,  // 5: evenkeel.v3.GetOwnersResponse.unrestored:type_name -> evenkeel.v3.Losses
+	2,  // 6: evenkeel.v3.History.PartitionsEntry.value:type_name -> evenkeel.v3.PartitionHistory
+	3,  // 7: evenkeel.v3.Backups.BeginRestore:input_type -> evenkeel.v3.BeginRestoreRequest
+	5,  // 8: evenkeel.v3.Backups.EndRestore:input_type -> evenkeel.v3.EndRestoreRequest
+	8,  // 9: evenkeel.v3.Backups.GetRestore:input_type -> evenkeel.v3.GetRestoreRequest
+	10, // 10: evenkeel.v3.Backups.GetOwners:input_type -> evenkeel.v3.GetOwnersRequest
+	12, // 11: evenkeel.v3.Backups.ReportFollower:input_type -> evenkeel.v3.FollowerReport
+	14, // 12: evenkeel.v3.Backups.ForgetFollower:input_type -> evenkeel.v3.ForgetFollowerRequest
+	0,  // 13: evenkeel.v3.Histories.Get:input_type -> evenkeel.v3.HistoryRequest
+	4,  // 14: evenkeel.v3.Backups.BeginRestore:output_type -> evenkeel.v3.BeginRestoreResponse
+	7,  // 15: evenkeel.v3.Backups.EndRestore:output_type -> evenkeel.v3.EndRestoreResponse
+	9,  // 16: evenkeel.v3.Backups.GetRestore:output_type -> evenkeel.v3.GetRestoreResponse
+	11, // 17: evenkeel.v3.Backups.GetOwners:output_type -> evenkeel.v3.GetOwnersResponse
+	13, // 18: evenkeel.v3.Backups.ReportFollower:output_type -> evenkeel.v3.ReportFollowerResponse
+	15, // 19: evenkeel.v3.Backups.ForgetFollower:output_type -> evenkeel.v3.ForgetFollowerResponse
+	1,  // 20: evenkeel.v3.Histories.Get:output_type -> evenkeel.v3.History
+	14, // [14:21] is the sub-list for method output_type
+	7,  // [7:14] is the sub-list for method input_type
+	7,  // [7:7] is the sub-list for extension type_name
+	7,  // [7:7] is the sub-list for extension extendee
+	0,  // [0:7] is the sub-list for field type_name
 }
 
 func init() { file_evenkeel_v3_backups_proto_init() }
@@ -923,14 +1002,14 @@ func file_evenkeel_v3_backups_proto_init() {
 		return
 	}
 	file_evenkeel_v3_backups_proto_msgTypes[0].OneofWrappers = []any{}
-	file_evenkeel_v3_backups_proto_msgTypes[8].OneofWrappers = []any{}
+	file_evenkeel_v3_backups_proto_msgTypes[9].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_evenkeel_v3_backups_proto_rawDesc), len(file_evenkeel_v3_backups_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   17,
+			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -220,11 +220,11 @@ impl<W: Write> Backup<'_, W> {
         let (cluster, gives_up_at) = (self.cluster, Instant::now() + CUT_TIMEOUT);
         let goal = loop {
             if self.per_partition || self.missed_cut.is_some() {
-                let epochs = self.feed.holding(Box::pin(cluster.epochs())).await?;
+                let before = self.feed.holding(Box::pin(cluster.before_cut())).await?;
                 let asked_at = Time::now();
                 let opened = Box::pin(open_watch(cluster, Positions::new(), self.leader_timeout()));
                 let positions = self.feed.holding(opened).await?.positions().clone();
-                break Ending { epochs, missed_cut: self.missed_cut.clone(), ..apart(asked_at, positions) };
+                break Ending { missed_cut: self.missed_cut.clone(), ..apart(before, asked_at, positions) };
             }
             let obstacle = match self.feed.holding(Box::pin(cluster.cut())).await {
                 Ok((origin, cut)) => {

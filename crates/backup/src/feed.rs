@@ -15,6 +15,7 @@ use futures::StreamExt;
 use futures::stream::{self, BoxStream, Fuse};
 
 use crate::format::{Ending, Time};
+use crate::losses::Losses;
 
 /// Most bytes of changes that are held during a call. The rest wait at the brokers, which retain them for a while.
 const HELD_BYTES_MAX: usize = 32 << 20;
@@ -150,10 +151,22 @@ impl Cluster {
         Ok(Ending { timelines, ..ending }.with_keyspace(self.client.keyspace().await?))
     }
 
-    /// For [`Ending::epochs`].
-    pub async fn epochs(&self) -> Result<BTreeMap<u32, (u64, u64)>, ClientError> {
+    /// What is read just before a cut: the leaders, and the partitions that await their lost writes.
+    pub async fn before_cut(&self) -> Result<Ending, ClientError> {
         let partitions = self.client.topology().await?.partitions;
-        Ok(partitions.iter().filter_map(|of| Some((of.partition_id, (of.epoch?.term, of.leader?)))).collect())
+        let epochs = partitions.iter().filter_map(|of| Some((of.partition_id, (of.epoch?.term, of.leader?))));
+        let mut ending = Ending { epochs: epochs.collect(), ..Ending::default() };
+        let mut lost = Losses::read(&self.client).await?.partitions();
+        lost.retain(|id| self.only.is_empty() || self.only.contains(id));
+        if !lost.is_empty() {
+            // A child that waits for its keys has them in its parent.
+            let owners = owners(&self.client).await?;
+            let is_lost =
+                |child: &PartitionId| owners.parent_of(*child).is_some_and(|it| lost.contains(&it.0));
+            let children = owners.waiting().filter(is_lost).map(|child| child.0);
+            children.chain(lost.iter().copied()).for_each(|id| ending.note_unrepaired(id));
+        }
+        Ok(ending)
     }
 
     /// Watches one partition.
@@ -165,7 +178,7 @@ impl Cluster {
 
     /// Asks for a cut once. Returns it with its origin, which is another if the gateway's cluster has changed.
     pub async fn cut(&self) -> Result<(Origin, Ending), ClientError> {
-        let epochs = self.epochs().await?;
+        let before = self.before_cut().await?;
         let asked_at = Time::now();
         let cut = self.client.cut().await?;
         let positions: Positions = cut.positions.iter().map(|at| (at.partition_id, at.position)).collect();
@@ -176,14 +189,13 @@ impl Cluster {
             Ending {
                 consistent: true,
                 gateway_unix_ms: cut.at_unix_ms,
-                epochs,
-                ..apart(asked_at, positions)
+                ..apart(before, asked_at, positions)
             },
         ))
     }
 }
 
-/// The ending at positions that were read one by one since `asked_at`.
-pub fn apart(asked_at: Time, positions: Positions) -> Ending {
-    Ending { asked_at, at: Time::after_now(), positions, ..Ending::default() }
+/// The ending at positions that were read one by one since `asked_at`, after [`Cluster::before_cut`].
+pub fn apart(before: Ending, asked_at: Time, positions: Positions) -> Ending {
+    Ending { asked_at, at: Time::after_now(), positions, ..before }
 }

@@ -9,6 +9,7 @@
 //! Before a backup or a record is deleted or replaced, `lineage` says how the two states are related.
 //! `precedence` uses that to choose the latest of several.
 
+mod abandon;
 mod capture;
 mod compression;
 mod directory;
@@ -20,6 +21,7 @@ mod key_set;
 pub mod latest;
 mod lineage;
 mod lock;
+mod losses;
 mod mark;
 mod no_cut;
 mod part;
@@ -43,10 +45,10 @@ mod tests;
 mod until;
 mod verify;
 
+pub use abandon::abandon as abandon_restore;
 pub use compression::Compression;
 pub use error::Error;
 pub use follow::Follow;
-pub use mark::abandon as abandon_restore;
 pub use restore::Restore;
 pub use single::Single;
 pub use source::parse_cluster;

@@ -3,10 +3,7 @@
 
 use std::time::Duration;
 
-use evenkeel_admin::failure::Failure;
-use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::note;
-use evenkeel_admin::polling::poll_until;
 use evenkeel_client::{Client, ClientError};
 use evenkeel_cluster::restore_source::RestoreSource;
 use serde_json::json;
@@ -14,8 +11,8 @@ use tonic::Code;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::error::Error;
+use crate::losses::Losses;
 
-const END_TIMEOUT: Duration = Duration::from_secs(60);
 /// A backup matters most when the system group does not respond, so it waits only this long for the mark.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -64,12 +61,11 @@ fn is_denied(error: &ClientError) -> bool {
     error.code() == Some(Code::PermissionDenied)
 }
 
-/// Ends the restore with this id, once all its records are written.
-pub async fn clear(client: &Client, id: u64) -> Result<(), Error> {
-    let end = async || client.end_restore(id).await.map_err(Failure::from);
-    match poll_until(Some(END_TIMEOUT), end, |_| None).await {
-        Ok(true) => Ok(()),
-        Ok(false) => Err(Error::Conflict(
+/// Ends the restore with this id, once all its records are written. The `repaired` partitions serve again.
+pub async fn clear(client: &Client, id: u64, repaired: &Losses) -> Result<(), Error> {
+    match repaired.end_with(client, id).await {
+        Ok(false) => Ok(()),
+        Ok(true) => Err(Error::Conflict(
             "all records are written, but another restore has begun meanwhile; the cluster waits for that one"
                 .into(),
         )),
@@ -78,30 +74,6 @@ pub async fn clear(client: &Client, id: u64) -> Result<(), Error> {
             "; end that with `evenkeel restore --abandon`",
         )),
     }
-}
-
-/// Lets the recovered partitions serve again, as the end of any restore does. The mark of another restore stays.
-pub async fn report_lost_writes_restored(client: &Client) -> Result<(), Error> {
-    client.end_restore(rand::random_range(1..=u64::MAX)).await.map(drop).map_err(|error| {
-        Error::from(error).context(
-            "the lost writes are restored, but their partitions may still refuse applications: ",
-            "; end that with `evenkeel restore --abandon`",
-        )
-    })
-}
-
-/// `evenkeel restore --abandon`.
-pub async fn abandon(client: &Client, output: Output) -> Result<(), Error> {
-    let abandoned = client.abandon_restore().await?;
-    let text = match abandoned {
-        true => {
-            "the restore is abandoned: its records stay, and the cluster serves them and grants shards and locks again"
-        }
-        false => {
-            "no restore is unfinished; if health has warned of lost writes, they are now given up, and their partitions serve again"
-        }
-    };
-    Ok(output.show(|| text, || json!({"abandoned": abandoned}))?)
 }
 
 /// Fails during a restore: a backup would verify, and lack the records that are not written yet.

@@ -13,7 +13,7 @@ use evenkeel_input::{Stream, escape};
 use tokio::sync::oneshot;
 
 use crate::error::Error;
-use crate::format::{Checked, FormatError, Line, Summary, Time};
+use crate::format::{Checked, FormatError, Line, Time};
 
 /// Called for each line that is checked, with its key if it is a change.
 pub type OnLine<'a> = &'a mut dyn FnMut(Option<&[u8]>);
@@ -103,9 +103,9 @@ pub fn shown(path: &Path) -> String {
     escape(&path.to_string_lossy()).into_owned()
 }
 
-/// Repeats what a saved disk says about itself.
-pub fn warn_of_lacking_writes(name: &str, summary: &Summary) {
-    for (partition, why) in summary.may_lack() {
+/// Repeats what a file says about itself.
+pub fn warn_of_lacking_writes(name: &str, may_lack: impl IntoIterator<Item = (u32, String)>) {
+    for (partition, why) in may_lack {
         note(format_args!("warning: partition {partition} may lack writes in {name}: {}", escape(&why)));
     }
 }

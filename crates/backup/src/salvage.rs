@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use evenkeel_admin::atomic_file::directory_of;
 use evenkeel_admin::output::note;
 use evenkeel_cluster::map::ClusterMap;
-use evenkeel_cluster::restore_source::RESTORE_KEY;
+use evenkeel_cluster::restore_source::{RESTORE_KEY, RESTORED_KEY};
 use evenkeel_protocol::v2::Keyspace;
 use evenkeel_protocol::{ClusterUuid, partition_under};
 use evenkeel_raft_storage::data_dir::MAP_FILE;
@@ -91,7 +92,7 @@ pub async fn save(
             listed(&missing)
         ));
     }
-    warn_of_lacking_writes(&name, &summary);
+    warn_of_lacking_writes(&name, summary.may_lack());
     Ok(summary)
 }
 
@@ -159,16 +160,29 @@ impl<'a> Content<'a> {
         if ending.at == Time::default() {
             ending.at = Time::now();
         }
-        let unfinished_restore = unfinished_restore(&useful)?;
+        let is_restoring = system_record(&useful, RESTORE_KEY)?.is_some();
+        let restored = system_record(&useful, RESTORED_KEY)?.map(|json| serde_json::from_slice(&json));
+        let restored: BTreeMap<u32, u64> = restored.and_then(Result::ok).unwrap_or_default();
         for id in 1..=count {
             let saved = holders.get(&id).map(|holder| replicas[holder]);
             let mut causes = saved.map(|it| doubts[&it.partition].clone()).unwrap_or_default();
             causes.extend(disks.iter().filter_map(|disk| loss_on(disk, id, saved)));
             let parent = from_parents.get(&id).copied();
             causes.extend(parent.map(|it| format!("it is as it was split from partition {}", it.partition)));
-            causes.extend(unfinished_restore.clone());
+            if is_restoring {
+                causes.push(
+                    "a restore into its cluster was unfinished, so keep the files of that restore".to_owned(),
+                );
+                ending.unrestored.insert(id);
+            }
             if !causes.is_empty() {
                 ending.may_lack.insert(id, describe(&causes, saved.or(parent)));
+            }
+            if let Some(replica) = saved
+                && let Some(last) = replica.reader.last_recovery()
+                && restored.get(&replica.partition) != Some(&last.id)
+            {
+                ending.note_unrepaired(id);
             }
         }
         let origins = useful.iter().map(|disk| origin(disk)).collect();
@@ -226,12 +240,11 @@ fn sealed_parent<'a>(
     parents.find(|parent| parent.partition + modulus(parent, first_count) == child)
 }
 
-/// Says so if a disk shows that its cluster was being restored, and so had only a part of its records.
-fn unfinished_restore(disks: &[&SalvagedDisk]) -> io::Result<Option<String>> {
+/// A value in the latest replica of the system group that these disks have.
+fn system_record(disks: &[&SalvagedDisk], key: &str) -> io::Result<Option<Bytes>> {
     let latest = disks.iter().filter_map(|disk| disk.system.as_ref()).max_by_key(|it| *it.applied().borrow());
-    let mark = latest.map(|system| system.get(RESTORE_KEY.as_bytes())).transpose()?.flatten();
-    Ok(mark
-        .map(|_| "a restore into its cluster was unfinished, so keep the files of that restore".to_owned()))
+    let record = latest.map(|system| system.get(key.as_bytes())).transpose()?.flatten();
+    Ok(record.map(|record| record.value))
 }
 
 fn map_of(disk: &SalvagedDisk) -> Option<ClusterMap> {

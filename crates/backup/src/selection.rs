@@ -104,6 +104,15 @@ impl Only {
     }
 }
 
+/// Whether two partitions, each with the number of partitions that it is one of, can have a key in common.
+pub fn share_keys((one, one_count): (u32, u32), (other, other_count): (u32, u32)) -> bool {
+    let (mut divisor, mut rest) = (one_count, other_count);
+    while rest > 0 {
+        (divisor, rest) = (rest, divisor % rest);
+    }
+    one.abs_diff(other).is_multiple_of(divisor)
+}
+
 /// Which keys are restored.
 #[derive(Clone)]
 pub struct Wanted {
@@ -140,6 +149,19 @@ mod tests {
         check(&[2], &grown, 4).unwrap();
         check(&[1], &grown, 8).unwrap();
         check(&[1], &Owners::fixed(8), 2).unwrap();
+    }
+
+    #[test]
+    fn partitions_share_keys_exactly_if_some_key_has_both() {
+        for (one_count, other_count) in [(4, 4), (2, 8), (4, 6), (3, 4)] {
+            let homes = |key: [u8; 4]| (partition_of(&key, one_count).0, partition_of(&key, other_count).0);
+            let found: BTreeSet<_> = (0..500u32).map(u32::to_be_bytes).map(homes).collect();
+            for (one, other) in
+                (1..=one_count).flat_map(|one| (1..=other_count).map(move |other| (one, other)))
+            {
+                assert_eq!(share_keys((one, one_count), (other, other_count)), found.contains(&(one, other)));
+            }
+        }
     }
 
     #[test]

@@ -17,7 +17,7 @@ use crate::compression::Compression;
 use crate::error::Error;
 use crate::feed::owners;
 use crate::format::{Summary, listed};
-use crate::part::shown;
+use crate::part::{shown, warn_of_lacking_writes};
 use crate::record::record_or_warn;
 use crate::retention::delete_expired;
 use crate::save::Save;
@@ -89,6 +89,7 @@ impl Single {
                 // The reader may still fail to store it, so it is no successful backup yet.
                 let summary = save.to_standard_output().await?;
                 note(summary.counts);
+                warn_of_lacking_writes("standard output", summary.may_lack());
                 no_cut::refuse(&summary, None)?;
                 if is_whole {
                     note(
@@ -99,6 +100,7 @@ impl Single {
                 return Ok(());
             }
         };
+        warn_of_lacking_writes(&shown(&file), summary.may_lack());
         let outcome = no_cut::refuse(&summary, Some(&file));
         // At once, because the next backup takes a file without a record for a sign of a revert.
         let recorded = outcome.is_ok() && is_whole && record_or_warn(&save.client, &summary).await;

@@ -44,7 +44,7 @@ async fn verify_file(options: &Verify, connection: &Connection) -> Result<(), Er
         check(&name, file, &mut |_| progress.bar.inc(1))?.summary
     };
     refuse_segment(&name, &summary, "backup verify")?;
-    warn_of_lacking_writes(&name, &summary);
+    warn_of_lacking_writes(&name, summary.may_lack());
     if options.record {
         record_intact(connection, &name, &summary).await?;
     }
@@ -76,6 +76,9 @@ async fn verify_directory(options: &Verify, connection: &Connection) -> Result<(
         let walk = Walk::of(&directory.path, chain, None, &mut |_| progress.bar.inc(1));
         let name = directory.shown(&chain.full());
         texts.push(chain_text(&name, &walk));
+        if let Some(last) = walk.parts.last() {
+            warn_of_lacking_writes(&last.name, last.checked.summary.may_lack());
+        }
         if !options.output.is_human_readable() {
             chains.push(chain_data(&name, &walk));
         }

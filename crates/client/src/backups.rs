@@ -7,7 +7,7 @@ use evenkeel_protocol::v3::backups_client::BackupsClient;
 use evenkeel_protocol::v3::histories_client::HistoriesClient;
 use evenkeel_protocol::v3::{
     BeginRestoreRequest, EndRestoreRequest, EndRestoreResponse, FollowerReport, ForgetFollowerRequest,
-    GetOwnersRequest, GetOwnersResponse, GetRestoreRequest, History, HistoryRequest,
+    GetOwnersRequest, GetOwnersResponse, GetRestoreRequest, History, HistoryRequest, Losses,
 };
 use tokio::time::{Instant, sleep};
 
@@ -81,7 +81,7 @@ impl Client {
     /// # Errors
     /// As [`Client::begin_restore`].
     pub async fn end_restore(&self, id: u64) -> Result<bool, ClientError> {
-        Ok(!self.unmark(id).await?.is_marked)
+        Ok(!self.unmark(id, None).await?.is_marked)
     }
 
     /// Removes the mark of any restore, and returns whether there was one.
@@ -89,13 +89,22 @@ impl Client {
     /// # Errors
     /// As [`Client::begin_restore`].
     pub async fn abandon_restore(&self) -> Result<bool, ClientError> {
-        Ok(self.unmark(0).await?.was_marked)
+        Ok(self.unmark(0, None).await?.was_marked)
     }
 
-    async fn unmark(&self, restore_id: u64) -> Result<EndRestoreResponse, ClientError> {
+    /// Ends a restore as its request describes. With `settled`, no other partition serves again.
+    ///
+    /// # Errors
+    /// As [`Client::begin_restore`].
+    #[doc(hidden)]
+    pub async fn unmark(
+        &self,
+        restore_id: u64,
+        settled: Option<Losses>,
+    ) -> Result<EndRestoreResponse, ClientError> {
         let send =
             |link: Link, request| async move { BackupsClient::new(link.channel).end_restore(request).await };
-        self.core.call("end restore", EndRestoreRequest { restore_id }, send).await
+        self.core.call("end restore", EndRestoreRequest { restore_id, settled }, send).await
     }
 
     /// The source of the restore that is running or was interrupted, if there is one.

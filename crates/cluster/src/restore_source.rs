@@ -5,6 +5,8 @@ use serde::{Deserialize, Serialize};
 
 /// The key of the system group that exists while a restore is unfinished.
 pub const RESTORE_KEY: &str = "pools/restore";
+/// The key of the system group that has, by partition, the id of the last recovery that an operator has dealt with.
+pub const RESTORED_KEY: &str = "backup/restored";
 
 /// Stored as JSON in the mark of a restore, so the field names are fixed. Release 0.5.0 wrote only the first three.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
@@ -34,14 +36,15 @@ pub struct RestoreSource {
     /// True for `--overwrite`, and false for `--keep-existing`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub overwrite: Option<bool>,
-    /// Whether the cluster knows a later backup, or the files are known to lack writes. Then the end of this restore does
-    /// not end the warning of lost writes.
+    /// Whether the cluster knows a later backup, or the files are known to lack writes. Then the end of this restore
+    /// settles no loss, unless it names one.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_better: bool,
     /// Whether the cluster refuses applications' requests for records meanwhile, because it was empty.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub closes: bool,
-    /// Whether the restore has yet to begin, in a cluster that takes the place of a lost one. Nothing else is known then.
+    /// Whether the restore has yet to begin, or must go on with other files, in a cluster that takes the place of a lost one.
+    /// Nothing else is known then.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_awaited: bool,
 }

@@ -114,7 +114,7 @@ pub enum NotRecorded {
     UnknownCut,
     #[error(
         "partition {partitions} recovered from a loss, so keep the backup from before that; run `evenkeel restore BACKUP \
-         --lost-writes`, or accept the records as they are with `evenkeel restore --abandon`, and back up again"
+         --lost-writes`, or accept the records as they are with `evenkeel restore --abandon --partition {partitions}`, and back up again"
     )]
     LostWrites { partitions: String },
     #[error(transparent)]

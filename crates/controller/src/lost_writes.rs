@@ -1,17 +1,15 @@
 //! Which partitions have recovered from a loss, and still await `evenkeel restore --lost-writes`.
 //!
-//! Each partition reports the id of its last recovery. When a restore ends or is abandoned, the system group stores
-//! those ids. So a recovery needs no write here, at a time when the system group may be lost too.
+//! Each partition reports the id of its last recovery. When that loss is repaired or given up, the system group stores
+//! the id. So a recovery needs no write here, at a time when the system group may be lost too.
 
 use std::collections::BTreeMap;
 
+use evenkeel_cluster::restore_source::RESTORED_KEY;
 use evenkeel_cluster::topology::{PartitionView, Topology};
 use evenkeel_protocol::PartitionId;
 
 use crate::system_store::{SystemStore, SystemStoreError};
-
-/// Holds [`RecoveryIds`].
-pub const RESTORED_KEY: &str = "backup/restored";
 
 /// The id of each partition's last recovery.
 pub type RecoveryIds = BTreeMap<u32, u64>;
@@ -21,7 +19,8 @@ pub fn is_unrestored(restored: &RecoveryIds, partition: &PartitionView) -> bool 
     partition.recovery_id != 0 && restored.get(&partition.id.0) != Some(&partition.recovery_id)
 }
 
-fn recovery_ids(topology: &Topology) -> RecoveryIds {
+/// The last recovery of each partition that has had any.
+pub fn recovery_ids(topology: &Topology) -> RecoveryIds {
     let recovered = topology.partitions.iter().filter(|partition| partition.recovery_id != 0);
     recovered.map(|partition| (partition.id.0, partition.recovery_id)).collect()
 }
@@ -40,15 +39,24 @@ pub(crate) async fn unrestored(
     Ok(lacking.map(|partition| partition.id).filter(|id| !owners.is_waiting(*id)).collect())
 }
 
-/// Records that an operator has dealt with all recoveries so far. Returns whether any was waiting for that.
-pub async fn acknowledge(store: &SystemStore, topology: &Topology) -> Result<bool, SystemStoreError> {
-    if unrestored(store, topology).await?.is_empty() {
-        return Ok(false);
+/// Records that an operator has dealt with these recoveries. A partition that has had another since stays as it is.
+/// Returns the partitions that were waiting for this.
+pub async fn acknowledge(
+    store: &SystemStore,
+    topology: &Topology,
+    mut settled: RecoveryIds,
+) -> Result<Vec<PartitionId>, SystemStoreError> {
+    let current = recovery_ids(topology);
+    settled.retain(|id, recovery| current.get(id) == Some(recovery));
+    let mut waiting = unrestored(store, topology).await?;
+    waiting.retain(|id| settled.contains_key(&id.0));
+    if waiting.is_empty() {
+        return Ok(waiting);
     }
-    let with_current = |stored: Option<&RecoveryIds>| {
+    let with_settled = |stored: Option<&RecoveryIds>| {
         let mut restored = stored.cloned().unwrap_or_default();
-        restored.extend(recovery_ids(topology));
+        restored.extend(&settled);
         Some(restored)
     };
-    store.change(RESTORED_KEY, with_current).await.map(|_| true)
+    store.change(RESTORED_KEY, with_settled).await.map(|_| waiting)
 }

@@ -4,11 +4,12 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use evenkeel_cluster::advice::ranges;
 use evenkeel_cluster::restore_source::RestoreSource;
 use evenkeel_controller::audit::{Audit, Entry};
 use evenkeel_controller::backups::{self, NotRecorded};
 use evenkeel_controller::clock::timestamp;
-use evenkeel_controller::lost_writes;
+use evenkeel_controller::lost_writes::{self, RecoveryIds};
 use evenkeel_controller::pools::{Pools, Refused, Restore};
 use evenkeel_controller::system_store::SystemStore;
 use evenkeel_protocol::v3::backups_server::Backups;
@@ -16,7 +17,7 @@ use evenkeel_protocol::v3::histories_server::Histories;
 use evenkeel_protocol::v3::{
     BeginRestoreRequest, BeginRestoreResponse, EndRestoreRequest, EndRestoreResponse, FollowerReport,
     ForgetFollowerRequest, ForgetFollowerResponse, GetOwnersRequest, GetOwnersResponse, GetRestoreRequest,
-    GetRestoreResponse, History, HistoryRequest, ReportFollowerResponse,
+    GetRestoreResponse, History, HistoryRequest, Losses, ReportFollowerResponse,
 };
 use evenkeel_server::http::sender;
 use evenkeel_transport::Role;
@@ -90,23 +91,29 @@ impl Backups for BackupsService {
         request: Request<EndRestoreRequest>,
     ) -> Result<Response<EndRestoreResponse>, Status> {
         let _permit = self.router.admit()?;
-        let (_, caller, EndRestoreRequest { restore_id }) = request.into_parts();
-        let id = (restore_id != 0).then_some(restore_id);
+        let (_, caller, EndRestoreRequest { restore_id, settled }) = request.into_parts();
         let mark = self.unfinished_restore().await?;
         let was_marked = mark.is_some();
-        let keeps_warning =
-            mark.is_some_and(|mark| id.is_some() && RestoreSource::parse(&mark.source).has_better);
         let topology = self.router.topology.borrow().clone();
-        let had_losses = !keeps_warning
-            && lost_writes::acknowledge(&self.store, &topology)
-                .await
-                .map_err(|error| Refusal::from(Refused::from(error)))?;
-        // This comes last, because it waits until other gateways have seen both changes.
+        let names_losses = settled.as_ref().is_some_and(|losses| !losses.recovery_ids.is_empty());
+        let has_better =
+            mark.is_some_and(|mark| restore_id != 0 && RestoreSource::parse(&mark.source).has_better);
+        let settled = match settled {
+            Some(losses) => losses.recovery_ids.into_iter().collect(),
+            None if has_better => RecoveryIds::new(),
+            None => lost_writes::recovery_ids(&topology),
+        };
+        let opened = lost_writes::acknowledge(&self.store, &topology, settled).await;
+        let opened = opened.map_err(|error| Refusal::from(Refused::from(error)))?;
+        // No mark has the id 0. This comes last, because it waits until other gateways have seen both changes.
+        let id = (restore_id != 0 || names_losses).then_some(restore_id);
         let is_marked = self.pools.end_restore(id).await.map_err(Refusal::from)?;
         self.restores.refresh().await;
-        if was_marked && !is_marked || had_losses {
-            self.record(&caller, if id.is_some() { "restore" } else { "restore-abandon" }, None, "done")
-                .await;
+        if was_marked && !is_marked || !opened.is_empty() {
+            let action = if restore_id == 0 { "restore-abandon" } else { "restore" };
+            let target =
+                (!opened.is_empty()).then(|| format!("partition {}", ranges(&opened.into_iter().collect())));
+            self.record(&caller, action, target, "done").await;
         }
         Ok(Response::new(EndRestoreResponse { was_marked, is_marked }))
     }
@@ -130,6 +137,9 @@ impl Backups for BackupsService {
             first_partitions_count: owners.first_count(),
             partitions_count: owners.count(),
             waiting_partition_ids: owners.waiting().map(|id| id.0).collect(),
+            unrestored: Some(Losses {
+                recovery_ids: self.router.restore_gate.unrestored().into_iter().collect(),
+            }),
         }))
     }
 

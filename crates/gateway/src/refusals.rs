@@ -31,8 +31,8 @@ pub(crate) const MISROUTED: &str = "misrouted";
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Lack {
     #[error(
-        "the cluster was started over, and serves no record until it is restored; retry. An operator restores it with \
-         `evenkeel restore BACKUP`, or lets it begin empty with `evenkeel restore --abandon`"
+        "the cluster awaits a restore, and serves no record until then; retry. An operator restores it with \
+         `evenkeel restore BACKUP`, or accepts the records as they are with `evenkeel restore --abandon`"
     )]
     RestoreAwaited,
     #[error(
@@ -42,7 +42,7 @@ pub(crate) enum Lack {
     RestoreUnfinished,
     #[error(
         "partition {0} has recovered from a loss, and serves no record until its lost writes are restored; retry. An operator \
-         runs `evenkeel restore BACKUP --lost-writes`, or accepts the records as they are with `evenkeel restore --abandon`"
+         runs `evenkeel restore BACKUP --lost-writes`, or accepts the records as they are with `evenkeel restore --abandon --partition {0}`"
     )]
     LostWrites(PartitionId),
 }

@@ -73,6 +73,15 @@ impl RestoreGate {
         self.known.borrow().clone().unwrap_or_default()
     }
 
+    /// The last recovery of each partition that has its keys, and is not known to be restored.
+    pub(crate) fn unrestored(&self) -> RecoveryIds {
+        let restored = self.known().restored.unwrap_or_default();
+        let topology = self.topology.borrow().clone();
+        let owners = topology.owners();
+        let lost = topology.partitions.iter().filter(|view| is_unrestored(&restored, view));
+        lost.filter(|view| !owners.is_waiting(view.id)).map(|view| (view.id.0, view.recovery_id)).collect()
+    }
+
     pub(crate) fn learn(&self, restores: Restores) {
         self.known.send_replace(Some(restores));
     }

@@ -290,7 +290,11 @@ async fn return_empty(cluster: &mut Cluster) {
     cluster.start_all();
     remedies::follow(cluster, Losses::Accepted).await;
     wait_until("the lost writes to be given up", async || {
-        cluster.site.cli("restore --abandon").await.output()
+        let exit = cluster.site.cli("restore --abandon").await;
+        match exit.to_string().split_once("as they are with ") {
+            Some((_, way_on)) => cluster.site.cli(remedies::command_in(way_on).unwrap()).await.output(),
+            None => exit.output(),
+        }
     })
     .await;
     delete(&cluster.site.client(), KEY).await;

@@ -107,6 +107,11 @@ impl Recovery {
             if let Some((_, way_on)) = exit.to_string().split_once("If it is lost, run ") {
                 exit = self.site.cli(command_in(way_on).unwrap()).await;
             }
+            if let Some((_, way_on)) = exit.to_string().split_once("as they are with ")
+                && line == "restore --abandon"
+            {
+                exit = self.site.cli(command_in(way_on).unwrap()).await;
+            }
             assert!(matches!(exit.code, Some(0 | 3 | 5)), "{exit}");
             exit.output()
         })

@@ -43,7 +43,7 @@ async fn one_disk_is_enough_and_the_old_majority_is_stopped() {
     site.must(&format!("cp {}/var/backups/disk.jsonl.zst .", site.disk('c').display())).await;
     let warning = format!("may return on {}, {},", site.host('a'), site.host('b'));
     assert_eq!(site.must(&format!("set -e; {start_over}")).await.matches(&warning).count(), 2);
-    site.refuses("evenkeel get order", "was started over").await;
+    site.refuses("evenkeel get order", "awaits a restore").await;
     // A timer's backup of the empty cluster is refused, unless it comes before the mark. It is no test of the backups.
     let _ = site.on('d', "sudo systemctl start evenkeel-backup").await;
     let restored = site.must(&restore.replace(" /backup", " backup")).await;

@@ -4,7 +4,7 @@ use evenkeel_harness::{Cluster, RELAXED_LEASE, Spec, evenkeel, wait_until};
 use evenkeel_protocol::v1::{Broker, TopologyResponse};
 use serde_json::Value;
 
-use super::shapes::until_succeeds;
+use super::shapes::give_up_lost_writes;
 
 /// Runs a command, and returns its exit code, its standard output and its standard error.
 async fn run(cluster: &Cluster, command: &str) -> (i32, String, String) {
@@ -60,7 +60,7 @@ async fn carry_out(cluster: &mut Cluster, remedy: &str) {
 /// As [`follow_problems`], for an operator who has no backup, and so gives lost writes up.
 pub async fn follow_health(cluster: &mut Cluster) -> Vec<String> {
     let followed = follow_problems(cluster).await;
-    until_succeeds(cluster, "restore --abandon").await;
+    give_up_lost_writes(cluster).await;
     followed
 }
 
@@ -229,6 +229,6 @@ async fn all_replicas_are_rebuilt_although_only_some_need_the_survivors() {
         cluster.restart(node);
     }
     assert_eq!(run(&cluster, "health --wait-healthy --for 100s").await.0, 0);
-    until_succeeds(&cluster, "restore --abandon").await;
+    give_up_lost_writes(&cluster).await;
     assert_filled(&cluster).await;
 }

@@ -276,7 +276,7 @@ async fn a_cluster_that_was_started_over_serves_nothing_before_its_restore() {
     drop(old);
 
     let mut new = Cluster::start(relaxed(1, 2).gateway("routing.await_restore", "true")).await;
-    is_closed(&new, "was started over").await;
+    is_closed(&new, "awaits a restore").await;
     until_printed(&new, "health", "has awaited a restore").await;
     let client = new.client();
     let restore = format!("restore {file}");
@@ -302,7 +302,7 @@ async fn a_restore_that_lacks_a_partition_leaves_the_cluster_closed() {
     until_printed(&new, "health", "has awaited a restore").await;
     let (code, printed) = command(&new, &format!("restore {file}")).await;
     assert!(code == 0 && printed.contains("still refuses applications"), "{printed}");
-    is_closed(&new, "was started over").await;
+    is_closed(&new, "awaits a restore").await;
     must(&new, "restore --abandon").await;
     assert!(!records(&new.client()).await.is_empty());
 }

@@ -305,7 +305,6 @@ async fn a_lost_pair_is_restored_during_and_after_its_split() {
         assert!(records(&client).await.len() < expected.len());
         until_succeeds(&cluster, &format!("restore {backup} --partition 2,4 --keep-existing --out-of 4"))
             .await;
-        until_succeeds(&cluster, "restore --abandon").await;
         if is_splitting {
             cluster.kill(0);
             cluster.restart(0);

@@ -81,7 +81,7 @@ async fn each_loss_of_a_partition_needs_an_operator_and_ends_its_cursors() {
         client.delete(key_of(1), None).await.unwrap();
         until_printed(&cluster, &format!("restore {backup} --partition 2"), "--keep-existing").await;
         succeeds(&cluster, &format!("restore {backup} --partition 2 --keep-existing")).await;
-        succeeds(&cluster, "restore --abandon").await;
+        succeeds(&cluster, "restore --abandon --partition 2").await;
         for key in keys() {
             let expected =
                 (key != key_of(1)).then(|| if key == key_of(2) { "newer".to_owned() } else { key.clone() });
@@ -208,13 +208,13 @@ async fn colocated_writes_stay_readable_while_losses_are_accepted_one_by_one() {
             (0..).map(|number| format!("orders/{number}")).filter(|order| hashes_to(order) == partition);
         (orders.map(|order| order + "/total").find(|key| hashes_to(key) == 1).unwrap(), partition)
     });
-    until_succeeds(&cluster, "restore --abandon").await;
+    until_succeeds(&cluster, "restore --abandon --partition 1").await;
     let client = cluster.client();
     for (key, partition) in &keys {
         assert_eq!(client.put(key.clone(), "first", None).await.unwrap().partition_id, *partition);
     }
     until_succeeds(&cluster, ACCEPT).await;
-    until_succeeds(&cluster, "restore --abandon").await;
+    until_succeeds(&cluster, "restore --abandon --partition 2").await;
     write(&cluster).await;
     for (key, _) in keys {
         assert_eq!(client.get(key, Consistency::Linearizable).await.unwrap().unwrap().value, "first");

@@ -23,5 +23,6 @@ pub mod shapes;
 mod snapshots;
 mod space;
 mod survivors;
+mod unrepaired;
 mod vanished_disk;
 mod watch_history;

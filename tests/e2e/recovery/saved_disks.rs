@@ -212,7 +212,9 @@ async fn a_found_disk_repairs_lost_writes_and_no_older_file_wins() {
     old.wait_for_version("0.5").await;
     let terminal = Terminal::new(folder.path(), &old, "");
     let save_as = async |file: &str, directory: PathBuf| {
-        terminal.succeeds(&format!("evenkeel backup {file} --data-directory {}", directory.display())).await;
+        terminal
+            .succeeds(&format!("evenkeel backup {file} --data-directory {} 2>&1", directory.display()))
+            .await;
     };
     for partition in [1, 2] {
         model.write(&old, partition, "a=1 b=1 c=1").await;

@@ -101,6 +101,19 @@ pub async fn until_succeeds(cluster: &Cluster, line: &str) -> String {
     .await
 }
 
+/// Gives up all lost writes, with the command that the refusal of a bare `--abandon` names.
+pub async fn give_up_lost_writes(cluster: &Cluster) {
+    wait_until("the lost writes to be given up", async || {
+        let mut ended = command(cluster, "restore --abandon").await;
+        if let Some((_, named)) = ended.1.split_once("`evenkeel restore --abandon ") {
+            let line = format!("restore --abandon {}", named.split('`').next().unwrap());
+            ended = command(cluster, &line).await;
+        }
+        if ended.0 == 0 { Ok(()) } else { Err(ended.1) }
+    })
+    .await;
+}
+
 /// Waits until these brokers act on the newest map, and have equal replicas of what [`write`] wrote.
 pub async fn until_recovered(cluster: &Cluster, members: &[usize]) {
     let version = cluster.wait_for_map("a map", |_| true).await.version;

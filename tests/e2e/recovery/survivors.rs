@@ -11,7 +11,7 @@ use http::Method;
 use super::advice::follow_problems;
 use super::backup_pages::{Terminal, blocks};
 use super::identity::copy_over;
-use super::shapes::until_succeeds;
+use super::shapes::{give_up_lost_writes, until_succeeds};
 use crate::cluster::backup::records;
 
 const PAGE: &str = "special-recoveries.md";
@@ -174,7 +174,7 @@ async fn a_rebuild_holds_although_the_broker_was_replacing_its_empty_replicas() 
     let list = async || http(Method::GET, &cluster.api("/v2/records")).await.unwrap();
     let refused = list().await;
     assert!(refused.status == 503 && refused.text().contains("--lost-writes"), "{}", refused.text());
-    until_succeeds(&cluster, "restore --abandon").await;
+    until_succeeds(&cluster, "restore --abandon --partition 1-2").await;
     assert_eq!(list().await.status, 200);
     until_lost_writes_are_owed(&cluster, false).await;
 }
@@ -240,7 +240,7 @@ async fn the_backup_of_an_undone_history_replaces_no_later_write() {
     let refused = terminal.fails("evenkeel restore /backup --lost-writes").await;
     assert!(refused.contains("revert to snapshots"), "{refused}");
     assert_eq!(records(&cluster.client()).await, model.0);
-    terminal.succeeds("evenkeel restore --abandon").await;
+    give_up_lost_writes(&cluster).await;
     until_lost_writes_are_owed(&cluster, false).await;
 }
 

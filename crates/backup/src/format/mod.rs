@@ -53,6 +53,10 @@ const FORMAT_OF_SEGMENTS: u32 = 3;
 /// A backup of some partitions, which releases before 0.6.0 would take for a whole one.
 const FORMAT_OF_SOME_PARTITIONS: u32 = 4;
 
+/// The reason in [`Ending::may_lack`] for a partition between a loss and its repair.
+pub(crate) const UNREPAIRED: &str =
+    "it had recovered from a loss, and its lost writes were not known to be restored";
+
 /// The first line: where the records are from.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -193,9 +197,12 @@ pub struct Ending {
     /// The interval of the continuous backup that wrote the file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub every_ms: Option<u64>,
-    /// In a saved disk, the partitions of which the disk has had more writes, or may have, each with the reason.
+    /// The partitions that have had more writes than the file has, or may have, each with the reason.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub may_lack: BTreeMap<u32, String>,
+    /// Those of `may_lack` that their cluster did not serve for that reason. Nor does one that is restored from them.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub unrestored: BTreeSet<u32>,
     /// In a saved disk, the partitions whose replica had diverged, so that its position says nothing about its records.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub diverged: BTreeSet<u32>,
@@ -204,6 +211,12 @@ pub struct Ending {
 impl Ending {
     pub(crate) fn recoveries_of(&self, partition: u32) -> &[Recovery] {
         self.recoveries.get(&partition).map_or(&[], Vec::as_slice)
+    }
+
+    /// Records that the partition is between a loss and its repair.
+    pub(crate) fn note_unrepaired(&mut self, partition: u32) {
+        self.unrestored.insert(partition);
+        self.may_lack.entry(partition).or_insert_with(|| UNREPAIRED.to_owned());
     }
 
     /// Its time by a gateway's clock, which only a cut has, or else by that of the machine that took it.
@@ -288,6 +301,21 @@ impl Summary {
     /// See [`Ending::may_lack`].
     pub(crate) fn may_lack(&self) -> BTreeMap<u32, String> {
         self.ending.as_ref().map(|ending| ending.may_lack.clone()).unwrap_or_default()
+    }
+
+    /// Whether the keys of this partition, which may be one of a later doubling, are in [`Ending::may_lack`].
+    pub(crate) fn may_lack_in(&self, partition: u32) -> bool {
+        self.ending.as_ref().is_some_and(|ending| ending.may_lack.contains_key(&self.own_number(partition)))
+    }
+
+    /// Likewise for [`Ending::unrestored`].
+    pub(crate) fn is_unrestored(&self, partition: u32) -> bool {
+        self.ending.as_ref().is_some_and(|ending| ending.unrestored.contains(&self.own_number(partition)))
+    }
+
+    /// The number that the keys of a partition of a later doubling have at the end of the file.
+    fn own_number(&self, partition: u32) -> u32 {
+        Origin { cluster: None, partitions: self.partitions_at_end() }.ancestor(partition)
     }
 
     /// Where the file ends. `None` before release 0.5.0.

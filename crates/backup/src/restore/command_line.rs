@@ -18,6 +18,11 @@ pub fn with_until(time: Time) -> String {
     format!("evenkeel {} --until {time}", shell_command(words.iter()))
 }
 
+/// The same command with one more file, which the operator has yet to name.
+pub fn with_survivors(placeholder: &str) -> String {
+    format!("evenkeel {} --survivors {placeholder}", shell_command(arguments().iter()))
+}
+
 /// The same command with `--diff`.
 pub fn with_diff() -> String {
     let mut words = arguments();

@@ -12,7 +12,7 @@ use evenkeel_protocol::v2::Colocation;
 use super::survivors::{Combined, Source, Survivors};
 use crate::directory::{CLOCK_SKEW_MAX, compact, segments_after};
 use crate::error::Error;
-use crate::format::{Line, Summary, Time, listed};
+use crate::format::{Line, Summary, Time, UNREPAIRED, listed};
 use crate::latest::ChangedKeys;
 use crate::mark;
 use crate::part::{OnLine, Part, Unchecked, shown, warn_of_lacking_writes};
@@ -146,7 +146,11 @@ impl Input {
         }
         drop(progress);
         // Also of a file that gives nothing: what its disk has lost may be later than the others.
-        sources.iter().for_each(|source| warn_of_lacking_writes(&source.name, source.last()));
+        for source in &sources {
+            // Another file may repair a loss, so that is judged once they are combined.
+            let damage = source.last().may_lack().into_iter().filter(|(_, why)| why != UNREPAIRED);
+            warn_of_lacking_writes(&source.name, damage);
+        }
         let combined = self.survivors.combine(sources, &changed)?;
         Ok(Backup { parts, combined, changed, directory })
     }
@@ -219,10 +223,12 @@ impl Backup {
         self.combined.checksum()
     }
 
-    /// What the saved disks say that they may lack, by partition.
+    /// What the files say that they may lack, by partition.
     pub fn may_lack(&self) -> BTreeMap<u32, String> {
         let mut all = BTreeMap::<u32, Vec<String>>::new();
-        for (partition, why) in self.combined.sources.iter().flat_map(|source| source.last().may_lack()) {
+        let unrestored = self.combined.unrestored();
+        let said = self.combined.sources.iter().flat_map(|source| source.last().may_lack());
+        for (partition, why) in said.filter(|(id, why)| why != UNREPAIRED || unrestored.contains(id)) {
             all.entry(partition).or_default().push(why);
         }
         all.into_iter().map(|(partition, causes)| (partition, causes.join("; "))).collect()
@@ -240,6 +246,8 @@ impl Backup {
     /// Warns if these files may lack records that the operator expects of a whole restore.
     pub fn warn_if_incomplete(&self) {
         let last = self.last();
+        let unrepaired = self.may_lack().into_iter().filter(|(_, why)| why.contains(UNREPAIRED));
+        warn_of_lacking_writes("this backup", unrepaired);
         let missing = self.combined.missing();
         if !missing.is_empty() {
             note(format_args!(

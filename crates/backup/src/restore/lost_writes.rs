@@ -29,7 +29,7 @@ use crate::error::Error;
 use crate::format::{Summary, Time, listed};
 use crate::key_set::KeySetBuilder;
 use crate::lineage::{Survivor, ever_lost};
-use crate::mark;
+use crate::losses::{Losses, abandon_command};
 use crate::selection::Only;
 use crate::source::Directory;
 
@@ -57,6 +57,8 @@ struct Repaired {
     /// The result of [`partitions_behind`].
     behind: Positions,
     counts: Counts,
+    /// The partitions that awaited their lost writes, and need no other backup.
+    settled: BTreeSet<u32>,
 }
 
 impl Repaired {
@@ -72,6 +74,8 @@ impl Repaired {
 
 impl LostWrites<'_> {
     pub async fn run(self, mut input: Input, output: Output) -> Result<(), Error> {
+        // First, so that no loss is settled that the repair has not seen.
+        let losses = &Losses::read(self.client).await?;
         let present = Present::read(self.client, Vec::new()).await?;
         Only::among(self.partitions.clone(), present.owners.clone())?;
         let (ours, has_until) = (present.cluster.origin.cluster, input.until.is_some());
@@ -109,11 +113,13 @@ impl LostWrites<'_> {
                 "nothing was written, because the cluster {closer}. If it is lost, run `{accepted}`"
             )));
         }
-        let mut done = vec![Box::pin(self.repair(backup, &present, &[])).await?];
+        let mut done = vec![Box::pin(self.repair(backup, &present, losses, &[])).await?];
         let mut is_complete = true;
         if let Some(directory) = directory {
             is_complete =
-                match Box::pin(self.repair_earlier(directory, last.clone(), &present, &mut done)).await {
+                match Box::pin(self.repair_earlier(directory, last.clone(), &present, losses, &mut done))
+                    .await
+                {
                     Err(error @ (Error::Damaged { .. } | Error::BrokenChain(_))) => {
                         note(format_args!(
                             "warning: earlier losses, if there were any, were not repaired: {error}"
@@ -125,30 +131,27 @@ impl LostWrites<'_> {
         }
         if !is_complete {
             self.show(&done, output)?;
-            return Err(Error::Conflict(
-                "this covers the last loss, but not an earlier one; follow the warning above. If you have already \
-                 repaired that loss, run `evenkeel restore --abandon`"
-                    .into(),
-            ));
+            let way_on = (!losses.is_empty()).then(|| {
+                format!(". If you have already repaired that loss, run `{}`", losses.abandon_command())
+            });
+            return Err(Error::Conflict(format!(
+                "this covers the last loss, but not an earlier one; follow the warning above{}",
+                way_on.unwrap_or_default()
+            )));
         }
-        closer.iter().flatten().for_each(|closer| note(format_args!("warning: the cluster {closer}")));
-        let mut lost = present.now.recoveries.iter().filter(|(_, all)| !all.is_empty()).map(|(id, _)| *id);
-        let may_lack = last.may_lack();
-        let is_repaired = |id| {
-            self.wants(id)
-                && last.header.has(id)
-                && !may_lack.contains_key(&last.header.origin().ancestor(id))
-        };
-        if !matches!(closer, Ok(None)) || !lost.all(is_repaired) {
-            note(
-                "note: the recovered partitions still refuse applications; once every loss is repaired, end that and the \
-                 warning of health with `evenkeel restore --abandon`",
-            );
-        } else if !self.dry_run {
-            self.show(&done, output)?;
-            return Box::pin(mark::report_lost_writes_restored(self.client)).await;
+        // With --until, the operator has said that the better backup is lost.
+        let kind = if has_until { "note" } else { "warning" };
+        closer.iter().flatten().for_each(|closer| note(format_args!("{kind}: the cluster {closer}")));
+        let is_best = matches!(closer, Ok(None));
+        let settled = losses.filter(|id, _| is_best && done.iter().any(|of| of.settled.contains(&id)));
+        self.show(&done, output)?;
+        if self.dry_run {
+            losses.without(&settled).report(&Losses::default());
+        } else {
+            Box::pin(settled.end(self.client)).await?;
+            losses.report(&settled);
         }
-        self.show(&done, output)
+        Ok(())
     }
 
     /// Drops the chains since the last loss before the `later` state, and returns the partitions of that loss.
@@ -185,6 +188,7 @@ impl LostWrites<'_> {
         mut directory: Directory,
         mut later: Summary,
         present: &Present,
+        losses: &Losses,
         done: &mut Vec<Repaired>,
     ) -> Result<bool, Error> {
         let mut is_complete = true;
@@ -200,7 +204,7 @@ impl LostWrites<'_> {
             later = backup.last().clone();
             let (at, unforced) =
                 (backup.last().at(), LostWrites { partitions: &lost, existing: Existing::Fail, ..self });
-            let repaired = Box::pin(unforced.repair(backup, present, done)).await;
+            let repaired = Box::pin(unforced.repair(backup, present, losses, done)).await;
             is_complete &= repaired.is_ok();
             match repaired {
                 Err(Error::Conflict(why)) => note(format_args!(
@@ -215,11 +219,21 @@ impl LostWrites<'_> {
     }
 
     /// Repairs one loss. Those that are `done` came after it.
-    async fn repair(self, backup: Backup, present: &Present, done: &[Repaired]) -> Result<Repaired, Error> {
+    async fn repair(
+        self,
+        backup: Backup,
+        present: &Present,
+        losses: &Losses,
+        done: &[Repaired],
+    ) -> Result<Repaired, Error> {
         let (client, at) = (self.client, backup.last().at());
         let behind = partitions_behind(&backup, present, |id| self.wants(id))?;
+        let count = present.owners.count();
+        let settled =
+            losses.filter(|id, recovery| self.wants(id) && backup.combined.can_repair(id, count, recovery));
+        let settled = settled.partitions();
         if behind.is_empty() {
-            return Ok(Repaired { at, behind, counts: Counts::default() });
+            return Ok(Repaired { at, behind, counts: Counts::default(), settled });
         }
         let only = Only::among(behind.keys().copied().collect(), present.owners.clone())?;
         let plan = backup.plan(b"").for_cluster(client, true).await?;
@@ -272,12 +286,12 @@ impl LostWrites<'_> {
             .run(&mut changed)
             .await
             .map_err(|error| error.context("", "; the same command continues it"))?;
-        Ok(Repaired { at, behind, counts })
+        Ok(Repaired { at, behind, counts, settled })
     }
 
     fn show(self, done: &[Repaired], output: Output) -> Result<(), Error> {
         let sum = |count: fn(&Counts) -> u64| done.iter().map(|of| count(&of.counts)).sum::<u64>();
-        let line = |Repaired { at, behind, counts }: &Repaired| {
+        let line = |Repaired { at, behind, counts, .. }: &Repaired| {
             let partitions: BTreeSet<u32> = behind.keys().copied().collect();
             if partitions.is_empty() {
                 return format!("the survivor lacks no write of the backup as of {at}; nothing was changed");
@@ -341,10 +355,11 @@ fn partitions_behind(
             "nothing shows that the survivor of partition {} only lagged behind the backup as of {}. It may have other \
              writes after a revert to snapshots, be a very old copy, or have recovered under a release before 0.6.0, or \
              the file may be the disk of a deposed leader or of a diverged replica; {FALLBACK}.{} To accept the records \
-             as they are, run `evenkeel restore --abandon`",
+             as they are, run `{}`",
             listed(&unknown),
             last.at(),
-            others.unwrap_or_default()
+            others.unwrap_or_default(),
+            abandon_command(&unknown)
         )));
     }
     if forks.is_empty() {
@@ -355,8 +370,9 @@ fn partitions_behind(
                 .to_owned()
         } else {
             format!(
-                "Partition {} had one before it: name an earlier backup. If there is none, accept the records as they are with `evenkeel restore --abandon`",
-                listed(&earlier)
+                "Partition {} had one before it: name an earlier backup. If there is none, accept the records as they are with `{}`",
+                listed(&earlier),
+                abandon_command(&earlier)
             )
         };
         let missing = last.header.missing();

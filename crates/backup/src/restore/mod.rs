@@ -44,6 +44,7 @@ use crate::directory::digits;
 use crate::error::Error;
 use crate::feed::owners;
 use crate::format::listed;
+use crate::losses::Losses;
 use crate::mark;
 use crate::preflight::{Plan, started_topology};
 use crate::progress::Progress;
@@ -258,7 +259,10 @@ impl Restorer<'_> {
         let plan = plan.for_cluster(client, self.only.is_some()).await?;
         let mut prepared = self.select(backup, plan, until.is_some())?;
         prepared.closes = closes;
-        prepared.stays_awaited = is_awaited && prepared.backup.lacks_partitions();
+        // A cluster's own partitions refuse applications by themselves.
+        let replaces_cluster = closes && self.is_whole() && !prepared.plan.is_own;
+        prepared.stays_awaited = is_awaited && prepared.backup.lacks_partitions()
+            || replaces_cluster && !prepared.backup.combined.unrestored().is_empty();
         prepared.plan.check_rights(client, prepared.records()).await?;
         if let Prepared { backup, plan: Plan { is_own: true, .. }, .. } = &prepared {
             if let Some(until) = until.filter(|until| *until > backup.last().at() && !is_continued) {
@@ -275,11 +279,32 @@ impl Restorer<'_> {
             }
             prepared.has_better = !matches!(closer, Ok(None));
         }
+        if self.prefix.is_empty() {
+            prepared.losses = Losses::read(client).await?;
+            prepared.refilled = Box::pin(self.refilled(client, &prepared, count)).await?;
+        }
         prepared.has_better |= prepared.plan.is_own && prepared.backup.is_incomplete();
         if !is_empty && overwrite::replaces(self.existing) {
             prepared.replaces = Some(Box::pin(overwrite::announce(client, &prepared)).await?);
         }
         Ok(prepared)
+    }
+
+    /// The lost partitions, of the cluster's `count`, that will be exactly as in the best backup. One that has records
+    /// may keep outdated ones, which only `--lost-writes` finds.
+    async fn refilled(&self, client: &Client, prepared: &Prepared, count: u32) -> Result<Losses, Error> {
+        let candidates = prepared.losses.filter(|id, recovery| {
+            !prepared.has_better
+                && self.only.as_ref().is_none_or(|only| only.partitions.contains(&id))
+                && prepared.backup.combined.can_repair(id, count, recovery)
+        });
+        let mut exact = BTreeSet::new();
+        for id in candidates.partitions() {
+            if prepared.closes || self.record_in(client, id).await?.is_none() {
+                exact.insert(id);
+            }
+        }
+        Ok(candidates.filter(|id, _| exact.contains(&id)))
     }
 
     /// The files come first, since the cluster that is about to be replaced may not respond.
@@ -297,13 +322,17 @@ impl Restorer<'_> {
     async fn some_record(&self, client: &Client) -> Result<Option<Bytes>, Error> {
         // 0 lists all partitions.
         for partition_id in self.only.as_ref().map_or_else(|| [0].into(), |only| only.partitions.clone()) {
-            let query =
-                ListQuery { prefix: self.prefix.clone(), partition_id, page_size: 1, ..ListQuery::default() };
-            if let Some(record) = client.list(query).await?.records.into_iter().next() {
-                return Ok(Some(record.key));
+            if let Some(key) = self.record_in(client, partition_id).await? {
+                return Ok(Some(key));
             }
         }
         Ok(None)
+    }
+
+    async fn record_in(&self, client: &Client, partition_id: u32) -> Result<Option<Bytes>, Error> {
+        let query =
+            ListQuery { prefix: self.prefix.clone(), partition_id, page_size: 1, ..ListQuery::default() };
+        Ok(client.list(query).await?.records.into_iter().next().map(|record| record.key))
     }
 
     /// The second pass. Says so if its result is unlikely to be what the operator wants.
@@ -345,6 +374,8 @@ impl Restorer<'_> {
             closes: prepared.closes,
             ..typed
         };
+        let awaited = RestoreSource { is_awaited: true, ..RestoreSource::default() };
+        let is_awaited = prepared.stays_awaited && mark::set(client, &awaited).await?.is_some();
         let id =
             if self.is_whole() && !prepared.stays_awaited { mark::set(client, &source).await? } else { None };
         if let Err(error) = self.write_records(client, prepared).await {
@@ -382,16 +413,15 @@ impl Restorer<'_> {
                 prepared.backup.last().at()
             ));
         }
-        if prepared.stays_awaited {
-            note(
-                "note: the cluster still refuses applications, because these files lack partitions; restore those with \
-                 --keep-existing if you have them, and then let applications in with `evenkeel restore --abandon`",
-            );
-        }
         match id {
-            Some(id) => mark::clear(client, id).await,
-            None => Ok(()),
+            Some(id) => mark::clear(client, id, &prepared.refilled).await?,
+            None => prepared.refilled.end(client).await?,
         }
+        prepared.losses.report(&prepared.refilled);
+        if is_awaited {
+            prepared.explain_awaited();
+        }
+        Ok(())
     }
 
     /// Prints what [`Self::write`] has done, and what it has left.

@@ -3,12 +3,16 @@
 use bytes::Bytes;
 use evenkeel_admin::import::item::Item;
 use evenkeel_admin::output::format::Output;
+use evenkeel_admin::output::note;
 use evenkeel_input::escape;
 use serde_json::json;
 
+use super::command_line;
 use super::input::Backup;
 use crate::error::Error;
+use crate::format::listed;
 use crate::latest::Latest;
+use crate::losses::Losses;
 use crate::preflight::Plan;
 use crate::progress::Progress;
 use crate::selection::{Only, Wanted};
@@ -27,8 +31,11 @@ pub struct Prepared {
     pub has_better: bool,
     /// Whether the cluster has no records of its own, so that it is to refuse applications until the end.
     pub closes: bool,
-    /// Whether the cluster goes on awaiting a restore afterwards, because this one lacks partitions.
+    /// Whether the cluster goes on awaiting a restore afterwards, because this one lacks partitions or lost writes.
     pub stays_awaited: bool,
+    /// The partitions of the cluster that await their lost writes, and those of them that this restore refills.
+    pub losses: Losses,
+    pub refilled: Losses,
 }
 
 impl Prepared {
@@ -48,6 +55,8 @@ impl Prepared {
             has_better: false,
             closes: false,
             stays_awaited: false,
+            losses: Losses::default(),
+            refilled: Losses::default(),
         })
     }
 
@@ -75,6 +84,24 @@ impl Prepared {
             self.backup.last().instant(),
             survivors,
         )
+    }
+
+    /// Says why the cluster goes on awaiting a restore, and what ends that.
+    pub fn explain_awaited(&self) {
+        let unrestored = self.backup.combined.unrestored();
+        if unrestored.is_empty() {
+            return note(
+                "note: the cluster still refuses applications, because these files lack partitions; restore those with \
+                 --keep-existing if you have them, and then let applications in with `evenkeel restore --abandon`",
+            );
+        }
+        note(format_args!(
+            "note: the cluster refuses applications, as the one of this backup did, because partition {} may lack writes. \
+             If you have a backup or a saved disk from before they were lost, start with an empty cluster again, and run `{}`. \
+             Otherwise accept the records as they are with `evenkeel restore --abandon`",
+            listed(&unrestored),
+            command_line::with_survivors("EARLIER")
+        ));
     }
 
     pub fn show_dry_run(&self, output: Output) -> Result<(), Error> {

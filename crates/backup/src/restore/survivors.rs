@@ -22,6 +22,7 @@ use crate::format::{Header, Line, Summary, listed};
 use crate::latest::{ChangedKeys, Latest};
 use crate::part::{OnLine, Part, Unchecked, shown};
 use crate::precedence::{is_before_loss, latest, odd_part};
+use crate::selection::share_keys;
 use crate::source::refuse_segment;
 
 /// How many differing keys a refusal shows.
@@ -274,6 +275,35 @@ impl Combined {
         let mut missing = finest.map(Header::missing).unwrap_or_default();
         missing.retain(|id| headers().all(|header| !header.has(*id)));
         missing
+    }
+
+    /// The partitions that every source has only as its cluster refused to serve them.
+    pub fn unrestored(&self) -> BTreeSet<u32> {
+        let is_unrestored = |id: &u32| {
+            let mut having = self.sources.iter().map(Source::last).filter(|it| it.header.has(*id)).peekable();
+            having.peek().is_some() && having.all(|it| it.is_unrestored(*id))
+        };
+        let named = self
+            .sources
+            .iter()
+            .any(|it| it.last().ending.as_ref().is_some_and(|it| !it.unrestored.is_empty()));
+        (1..=self.count).take_while(|_| named).filter(is_unrestored).collect()
+    }
+
+    /// Whether the files can repair this recovery of one of a cluster's `count` partitions: they have all its keys, from
+    /// before that recovery, and do not say that they may lack writes.
+    pub fn can_repair(&self, partition: u32, count: u32, recovery_id: u64) -> bool {
+        let is_later = |file: &Summary| {
+            file.ending.iter().flat_map(|it| it.recoveries_of(partition)).any(|it| it.id == recovery_id)
+        };
+        let mut ours = (1..=self.count).filter(|id| share_keys((*id, self.count), (partition, count)));
+        ours.all(|id| self.giver(id).is_some_and(|file| !file.may_lack_in(id) && !is_later(file)))
+    }
+
+    /// The end of the source that gives this partition.
+    fn giver(&self, partition: u32) -> Option<&Summary> {
+        let taken = self.taken.iter().find(|(_, ids)| ids.contains(&partition));
+        Some(self.sources[taken.map_or(0, |(at, _)| *at)].last()).filter(|file| file.header.has(partition))
     }
 
     /// Begins another pass.

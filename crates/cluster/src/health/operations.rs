@@ -9,6 +9,7 @@ use evenkeel_protocol::PartitionId;
 use super::splits;
 use super::summary::Intent;
 use crate::Balance;
+use crate::advice::ranges;
 use crate::placement::zone_risks;
 use crate::restore_source::RestoreSource;
 use crate::topology::Topology;
@@ -101,8 +102,11 @@ impl Operations {
                     "{} recovered from a loss, and may lack writes that a backup has; requests for its records are refused",
                     words::groups(&self.unrestored)
                 ),
-                "once every partition has a leader, run `evenkeel restore BACKUP --lost-writes` with the latest backup or \
-                 saved disk; without either, accept the records as they are with `evenkeel restore --abandon`",
+                &format!(
+                    "once every partition has a leader, run `evenkeel restore BACKUP --lost-writes` with the latest backup or \
+                     saved disk; without either, accept the records as they are with `evenkeel restore --abandon --partition {}`",
+                    ranges(&self.unrestored.iter().copied().collect())
+                ),
             );
         }
         for (what, fix) in topology.map.iter().flat_map(|map| zone_risks(map)) {

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use evenkeel_cluster::restore_source::{RESTORE_KEY, RestoreSource};
+use evenkeel_cluster::restore_source::{RESTORE_KEY, RESTORED_KEY, RestoreSource};
 use evenkeel_cluster::topology::Topology;
-use evenkeel_controller::lost_writes::{RESTORED_KEY, RecoveryIds};
+use evenkeel_controller::lost_writes::RecoveryIds;
 use evenkeel_controller::pools::{Pools, Restore};
 use evenkeel_protocol::SYSTEM_GROUP;
 use evenkeel_protocol::internal::v1::BrokerGetRequest;

@@ -99,7 +99,8 @@ async fn an_unfinished_restore_stops_locks_at_every_gateway() {
     assert!(began.elapsed().as_millis() >= 3_000, "the candidate has not waited");
 
     for (restore_id, marks) in [(8, (true, true)), (0, (true, false)), (7, (false, false))] {
-        let ended = backups.end_restore(EndRestoreRequest { restore_id }).await.unwrap().into_inner();
+        let ended =
+            backups.end_restore(EndRestoreRequest { restore_id, settled: None }).await.unwrap().into_inner();
         assert_eq!((ended.was_marked, ended.is_marked), marks, "{restore_id}");
         assert_eq!(findings(&harness, "RESTORING").await.len(), usize::from(marks.1));
     }
@@ -155,7 +156,7 @@ async fn an_empty_cluster_serves_only_its_restore_even_without_a_system_leader()
     assert_eq!(http("GET", harness.addresses.api, "/v2/records/a").await.status, 503);
 
     harness.cluster.set_leader(0, Some(1));
-    let abandon = EndRestoreRequest { restore_id: 0 };
+    let abandon = EndRestoreRequest::default();
     BackupsClient::new(harness.channel.clone()).end_restore(abandon).await.unwrap();
     harness.cluster.set_leader(0, None);
     sleep(Duration::from_secs(10)).await;

@@ -252,7 +252,7 @@ impl Backups for FakeGateway {
         Ok(Response::new(v3::GetOwnersResponse {
             first_partitions_count: 1,
             partitions_count: 1,
-            waiting_partition_ids: Vec::new(),
+            ..Default::default()
         }))
     }
 

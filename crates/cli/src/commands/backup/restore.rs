@@ -69,9 +69,9 @@ pub struct RestoreArgs {
     /// With --dry-run, check for the empty cluster that will replace this one, with the same tokens
     #[arg(long, requires = "dry_run", conflicts_with = "partition")]
     as_if_empty: bool,
-    /// Give up an awaited or interrupted restore, or the writes that a recovery has lost: the records stay, and the
-    /// cluster serves them and grants shards and locks again
-    #[arg(long, conflicts_with_all = ["file", "until", "prefix", "partition", "dry_run"])]
+    /// Give up an awaited or interrupted restore, or the lost writes of the partitions in --partition: the records stay,
+    /// and the cluster serves them again
+    #[arg(long, conflicts_with_all = ["file", "until", "prefix", "out_of", "dry_run"])]
     abandon: bool,
     /// Most writes in flight; they never exceed 4 MiB together
     #[arg(long, default_value_t = IN_FLIGHT_MAX, value_parser = clap::value_parser!(u16).range(1..=i64::from(IN_FLIGHT_MAX)))]
@@ -86,10 +86,11 @@ pub async fn run(args: RestoreArgs, connection: &Connection) -> Result<(), Failu
     if !args.diff && !args.as_if_empty {
         job.check(connection).await?;
     }
+    let partitions = args.partition.into_iter().flatten().collect();
     let file = match args.file {
         Some(file) => file,
         None if args.abandon => {
-            return abandon_restore(&connection.client().await?, args.output)
+            return abandon_restore(&connection.client().await?, partitions, args.output)
                 .await
                 .map_err(Exit::into_failure);
         }
@@ -110,7 +111,7 @@ pub async fn run(args: RestoreArgs, connection: &Connection) -> Result<(), Failu
         lost_writes: args.lost_writes,
         cluster: args.cluster,
         prefix,
-        partitions: args.partition.into_iter().flatten().collect(),
+        partitions,
         out_of: args.out_of,
         existing: match (args.overwrite, args.keep_existing) {
             (true, _) => Existing::ReplaceUnlessLocked,

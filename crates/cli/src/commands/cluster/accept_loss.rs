@@ -73,8 +73,9 @@ pub async fn run(args: AcceptLossArgs, api: &ClusterApi) -> Result<(), Failure> 
         let only =
             if map.first_partitions_count.is_some() { format!(" --out-of {count}") } else { String::new() };
         text += &format!(
-            "\nrefill {what} with `evenkeel restore BACKUP --partition {refill} --keep-existing{only}` and let applications \
-             in with `evenkeel restore --abandon`, or, once every partition has a leader, repair all losses with `evenkeel restore BACKUP --lost-writes`"
+            "\nrefill {what} with `evenkeel restore BACKUP --partition {refill} --keep-existing{only}`, or, once every \
+             partition has a leader, repair all losses with `evenkeel restore BACKUP --lost-writes`. Without a backup, let \
+             applications in with `evenkeel restore --abandon --partition {refill}`"
         );
     }
     args.output.show(|| &text, || json!(accepted))?;

@@ -324,7 +324,7 @@ fn backups() -> Vec<Row> {
         Row::of(
             [NotRecorded::LostWrites { partitions: any() }],
             "`RecordBackup` came after a [recovery](../operations/disaster-recovery.md), and before the restore of its lost \
-             writes. Keep the previous backup. Any `EndRestore` ends this.",
+             writes. Keep the previous backup. `EndRestore` ends this.",
         ),
         Row::of(
             [Refusal::NoCut { problem: any() }],
