@@ -1,6 +1,6 @@
 //! A saved disk has all that its directory still gives, and a restore leaves no write behind in silence.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -136,6 +136,65 @@ async fn a_damaged_disk_gives_what_it_can_and_says_what_it_lacks() {
     assert!(save(&[&copy, &whole]).await.0 == model.0);
     let refused = terminal.fails("evenkeel backup none --data-directory copy").await;
     assert!(refused.contains("the WAL is missing") && !folder.path().join("none").exists(), "{refused}");
+}
+
+/// Stops the only broker, and returns its files of large values.
+async fn stop_with_value_files(cluster: &mut Cluster) -> BTreeSet<PathBuf> {
+    cluster.stop(0).await;
+    let data = cluster.data_directory(0);
+    let files = data.join("state/tree/blobs").read_dir().unwrap().map(|entry| entry.unwrap().path());
+    files.map(|file| file.strip_prefix(&data).unwrap().to_owned()).collect()
+}
+
+/// Restarts the only broker around these writes, and returns a file of large values that has only them.
+async fn write_into_a_file(cluster: &mut Cluster, model: &mut Model, writes: &[(Bytes, String)]) -> PathBuf {
+    let earlier = stop_with_value_files(cluster).await;
+    cluster.restart(0);
+    until_succeeds(cluster, "list --count").await;
+    for (key, value) in writes {
+        cluster.client().put(key.clone(), value.clone(), None).await.unwrap();
+        model.0.insert(key.clone(), value.clone().into());
+    }
+    (&stop_with_value_files(cluster).await - &earlier).pop_first().unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cut_or_missing_file_of_values_costs_only_its_partitions() {
+    let (folder, mut model) = (tempfile::tempdir().unwrap(), Model::default());
+    let mut cluster = Cluster::start(relaxed(1, 2)).await;
+    cluster.wait_for_version("0.5").await;
+    let large = "x".repeat(8_000);
+    for partition in [1, 2] {
+        model.write(&cluster, partition, &format!("a={large} b={large} c={large}")).await;
+    }
+    let is_second = |key: &Bytes| partition_of(key, 2).0 == 2;
+    // Values are stored in the order of their partitions, so the cut spares those of the first.
+    let writes: Vec<_> = model.0.keys().map(|key| (key.clone(), "y".repeat(8_000))).collect();
+    let shared = write_into_a_file(&mut cluster, &mut model, &writes).await;
+    cluster.restart(0);
+    until_succeeds(&cluster, "list --count").await;
+    let own = write_into_a_file(&mut cluster, &mut model, &[(key_in(2, 2), large)]).await;
+
+    let (whole, copy) = (cluster.data_directory(0), folder.path().join("copy"));
+    let damages: [(&PathBuf, Damage<'_>); 3] = [
+        (&own, &|file| std::fs::remove_file(file).unwrap()),
+        (&own, &|file| alter(file, |bytes, _| bytes.clear())),
+        (&shared, &|file| alter(file, |bytes, _| bytes.truncate(bytes.len() - 9_000))),
+    ];
+    for (file, damage) in damages {
+        copy_over(&whole, &copy);
+        remove(&copy, "log");
+        damage(&copy.join(file));
+        let (saved, warnings) = save(&[&copy]).await;
+        assert!(saved.iter().eq(model.0.iter().filter(|(key, _)| !is_second(key))), "{warnings}");
+        assert!(warnings.contains(file.strip_prefix("state").unwrap().to_str().unwrap()), "{warnings}");
+    }
+}
+
+/// A key of this partition, out of so many.
+fn key_in(partition: u32, count: u32) -> Bytes {
+    let mut keys = (0..).map(|number| Bytes::from(format!("key-{number}")));
+    keys.find(|key| partition_of(key, count).0 == partition).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -80,7 +80,7 @@ pub(crate) fn find_damage(tree: &Arc<StateTree>) -> io::Result<Option<DamagedFil
     files(tree).iter().find_map(|file| file.check(|_| Ok(())).transpose()).transpose()
 }
 
-fn checksum(path: &Path, mut pause: impl FnMut(usize) -> io::Result<()>) -> io::Result<u128> {
+pub(super) fn checksum(path: &Path, mut pause: impl FnMut(usize) -> io::Result<()>) -> io::Result<u128> {
     let mut file = File::open(path)?;
     let mut buffer = vec![0; READ_BYTES];
     let mut hasher = Xxh3Default::new();

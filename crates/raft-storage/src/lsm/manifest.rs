@@ -10,7 +10,7 @@
 //! ```
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use lsm_tree::file::CURRENT_VERSION_FILE;
 use xxhash_rust::xxh3::xxh3_128;
@@ -28,16 +28,16 @@ pub(crate) fn make_durable(tree: &Path) -> io::Result<()> {
     tree.ancestors().take(2).try_for_each(sync_dir)
 }
 
-/// Fails if the manifest's checksum is wrong. A tree without a manifest is new.
-pub(crate) fn check(tree: &Path) -> io::Result<()> {
-    let Some(current) = read_if_present(&tree.join(CURRENT_VERSION_FILE))? else { return Ok(()) };
+/// Returns the manifest's path, or fails if its checksum is wrong. A tree without a manifest is new.
+pub(crate) fn check(tree: &Path) -> io::Result<Option<PathBuf>> {
+    let Some(current) = read_if_present(&tree.join(CURRENT_VERSION_FILE))? else { return Ok(None) };
     let number = current.first_chunk().map_or(0, |number| u64::from_le_bytes(*number));
     let path = tree.join(format!("v{number}"));
     // A missing manifest is damage, too: of the file, or of its number.
     let manifest = read_if_present(&path)?.unwrap_or_default();
     let expected = [&number.to_le_bytes()[..], &xxh3_128(&manifest).to_le_bytes()[..], &[XXH3][..]].concat();
     if current == expected {
-        return Ok(());
+        return Ok(Some(path));
     }
     let path = path.display();
     let text = format!("file {path} is corrupt, or {CURRENT_VERSION_FILE} beside it, which has its checksum");

@@ -6,6 +6,7 @@
 mod background_check;
 mod blob_relocation;
 mod compactor;
+pub(crate) mod damaged_copy;
 pub(crate) mod database;
 mod deferred_drop;
 pub(crate) mod failure;

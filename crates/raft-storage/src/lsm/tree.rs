@@ -26,7 +26,7 @@ use super::key_filter::KeyHash;
 use super::manifest;
 use super::throttle::{Throttle, ThrottleFilters};
 
-const TREE_DIR: &str = "tree";
+pub(super) const TREE_DIR: &str = "tree";
 /// The same in all releases.
 const LOCK_FILE: &str = "lock";
 const LOCK_WAITS: usize = 30;

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use crate::lsm::damaged_copy;
 use crate::lsm::failure::{is_transient, set_suspect};
 use crate::state::{OpenStoreError, PartitionReader, PartitionStateMachine, StateStore};
 use crate::store_options::StoreOptions;
@@ -16,6 +17,9 @@ const BUFFER_BYTES: u64 = 4 << 20;
 
 /// Bytes of commands that are applied at once. Small records take some 30 times as much while they are staged.
 const APPLY_BYTES: usize = 64 << 10;
+
+/// How many damaged files a message names.
+const FILES_NAMED_MAX: usize = 3;
 
 pub struct StateCopy {
     /// `None` if it does not open at all.
@@ -46,9 +50,10 @@ impl StateCopy {
         copy.store = unless_damaged(StateStore::open_checked(directory, options.clone()))?;
         if copy.store.is_none() {
             // Every block has a checksum of its own, so the partitions outside the damage are still readable.
+            let files = damaged_copy::mend(directory)?;
             set_suspect(directory, false)?;
             copy.store = unless_damaged(StateStore::open(directory, options))?;
-            copy.damage = Some("the state database is damaged".to_owned());
+            copy.damage = Some(describe_damage(&files));
         }
         if let Some(store) = &copy.store {
             // On a full disk the command must fail, not hang.
@@ -127,6 +132,16 @@ impl StateCopy {
             Err(error) if self.damage.is_some() && !is_transient(&error) => Ok(None),
             result => result.map(Some),
         }
+    }
+}
+
+fn describe_damage(files: &[PathBuf]) -> String {
+    let named: Vec<String> =
+        files.iter().take(FILES_NAMED_MAX).map(|file| file.display().to_string()).collect();
+    match (named.join(", "), files.len() - named.len()) {
+        (names, _) if names.is_empty() => "the state database is damaged".to_owned(),
+        (names, 0) => format!("the state database has lost some or all of {names}"),
+        (names, more) => format!("the state database has lost some or all of {names} and {more} more files"),
     }
 }
 
