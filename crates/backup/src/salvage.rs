@@ -160,6 +160,7 @@ impl<'a> Content<'a> {
         if ending.at == Time::default() {
             ending.at = Time::now();
         }
+        ending.as_split = from_parents.keys().copied().collect();
         let is_restoring = system_record(&useful, RESTORE_KEY)?.is_some();
         let restored = system_record(&useful, RESTORED_KEY)?.map(|json| serde_json::from_slice(&json));
         let restored: BTreeMap<u32, u64> = restored.and_then(Result::ok).unwrap_or_default();

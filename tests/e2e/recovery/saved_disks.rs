@@ -232,6 +232,38 @@ async fn a_parent_gives_the_records_of_a_lost_child() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_backup_gives_the_child_that_a_later_disk_has_only_as_it_was_split() {
+    let (folder, mut model) = (tempfile::tempdir().unwrap(), Model::default());
+    let mut old = Cluster::start(relaxed(1, 2)).await;
+    old.wait_for_version("0.5").await;
+    let terminal = Terminal::new(folder.path(), &old, "");
+    let mut put = async |partition, value: &'static str| {
+        old.client().put(key_in(partition, 4), value, None).await.unwrap();
+        model.0.insert(key_in(partition, 4), value.into());
+    };
+    for partition in 1..=4 {
+        put(partition, "open").await;
+    }
+    until_succeeds(&old, "cluster set-partitions 4 --yes").await;
+    put(4, "shipped").await;
+    terminal.until_succeeds("evenkeel backup earlier.zst").await;
+    put(2, "returned").await;
+    old.stop(0).await;
+    let copy = folder.path().join("copy");
+    copy_over(&old.data_directory(0), &copy);
+    remove(&copy, "state");
+    let said = terminal.succeeds("evenkeel backup disk --data-directory copy 2>&1").await;
+    assert!(said.contains("as it was split from partition 2"), "{said}");
+
+    let new = Cluster::start(relaxed(1, 3)).await;
+    new.wait_for_version("0.5").await;
+    Terminal::new(folder.path(), &new, "")
+        .succeeds("evenkeel restore earlier.zst --survivors disk 2>&1")
+        .await;
+    assert_eq!(records(&new.client()).await, model.0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_disk_of_an_unfinished_restore_does_not_pass_for_whole() {
     let (mut cluster, mut model) = (Cluster::start(relaxed(1, 2)).await, Model::default());
     cluster.wait_for_version("0.5").await;

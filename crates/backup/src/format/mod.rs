@@ -206,6 +206,9 @@ pub struct Ending {
     /// In a saved disk, the partitions whose replica had diverged, so that its position says nothing about its records.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub diverged: BTreeSet<u32>,
+    /// In a saved disk, the partitions that it has only as they were split off. Their parents' positions are later.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub as_split: BTreeSet<u32>,
 }
 
 impl Ending {
@@ -311,6 +314,11 @@ impl Summary {
     /// Likewise for [`Ending::unrestored`].
     pub(crate) fn is_unrestored(&self, partition: u32) -> bool {
         self.ending.as_ref().is_some_and(|ending| ending.unrestored.contains(&self.own_number(partition)))
+    }
+
+    /// Likewise for [`Ending::as_split`].
+    pub(crate) fn is_as_split(&self, partition: u32) -> bool {
+        self.ending.as_ref().is_some_and(|ending| ending.as_split.contains(&self.own_number(partition)))
     }
 
     /// The number that the keys of a partition of a later doubling have at the end of the file.

@@ -87,6 +87,11 @@ fn includes(later: &Summary, earlier: &Summary, partition: u32) -> bool {
     }
     match (relation(earlier, later, partition), relation(later, earlier, partition)) {
         (Relation::Ancestor | Relation::Forked(Survivor::Ahead), _)
+            if continues_split(earlier, later, partition) =>
+        {
+            true
+        }
+        (Relation::Ancestor | Relation::Forked(Survivor::Ahead), _)
             if is_one_history(earlier, later, partition) =>
         {
             true
@@ -116,6 +121,22 @@ fn is_one_history(earlier: &Summary, later: &Summary, partition: u32) -> bool {
         // The timeline is forgotten, or was never recorded there.
         _ => earlier.at() <= later.at(),
     }
+}
+
+/// Whether `earlier` has these keys as their parent gave them away, and `later` has them from the child. The parent has
+/// gone on in both, so either of its logs may be the longer, and the times of the files say nothing.
+fn continues_split(earlier: &Summary, later: &Summary, partition: u32) -> bool {
+    let parent = holder(earlier, partition);
+    let is_prefix = |short: &Summary, long: &Summary| {
+        let [short, long] = [short, long].map(|state| state.ending.as_ref()?.timelines.get(&parent));
+        short.zip(long).is_some_and(|(short, long)| {
+            let last = of_last_write(short);
+            last == 0 || long.contains(&last)
+        })
+    };
+    earlier.is_as_split(partition)
+        && holder(later, partition) > parent
+        && (is_prefix(earlier, later) || is_prefix(later, earlier))
 }
 
 /// Whether `recovered` has only what its survivor had: no client has written since the recoveries that `before` lacks.

@@ -94,3 +94,15 @@ fn a_child_is_later_than_the_parent_that_still_has_its_keys() {
     assert_eq!(found, [vec![2], vec![], vec![1], vec![1]]);
     assert_eq!(relate_held(&released, &child), [].into(), "a parent without those keys repairs none of them");
 }
+
+#[test]
+fn a_child_as_it_was_split_is_earlier_than_one_that_has_served() {
+    let backup = changed(backup(1, 20, &[11, 13]), |it| {
+        it.positions.insert(2, Refounding::INDEX_STEP + 9);
+    });
+    for (timelines, expected) in [(&[11, 13, 15][..], &[0][..]), (&[11], &[0]), (&[11, 17], &[0, 1])] {
+        let mut disk = changed(disk(2, 30, timelines), |it| it.as_split = [2].into());
+        disk.header = disk.header.with_only([1, 2].into(), 2);
+        assert_eq!(latest(&[&backup, &disk], 2), expected, "{timelines:?}");
+    }
+}
