@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::import::item::Item;
-use evenkeel_admin::output::records::readable;
+use evenkeel_admin::output::records::quoted;
 use evenkeel_admin::polling::poll_until;
 use evenkeel_client::{Client, ClientError, Condition, ListQuery};
 use evenkeel_protocol::v1::TopologyResponse;
@@ -81,7 +81,10 @@ impl Plan {
             && let Err(error) = client.colocate("", 0).await
             && error.code() != Some(Code::InvalidArgument)
         {
-            let need = format!("the co-located prefix {:?} needs the roles write and operate", rule.prefix);
+            let need = format!(
+                "the co-located prefix {} needs the roles write and operate",
+                quoted(rule.prefix.as_bytes())
+            );
             return Err(denied(error, &need));
         }
         // This raises nothing, and needs the right to write every key.
@@ -121,13 +124,14 @@ async fn check_rule(client: &Client, rule: &Colocation, declared: &[Colocation])
         |other: &&Colocation| other.prefix.starts_with(prefix) || prefix.starts_with(&other.prefix);
     let query = ListQuery { prefix: prefix.clone().into(), page_size: 1, ..ListQuery::default() };
     let obstacle = if let Some(other) = declared.iter().find(overlaps) {
-        format!("declares {:?} with {} segments", other.prefix, other.segments)
+        format!("declares {} with {} segments", quoted(other.prefix.as_bytes()), other.segments)
     } else if let Some(record) = client.list(query).await?.records.first() {
-        format!("has the record {:?} without that rule", readable(&record.key))
+        format!("has the record {} without that rule", quoted(&record.key))
     } else {
         return Ok(());
     };
-    let problem = format!("the backup co-locates {prefix:?} with {} segments", rule.segments);
+    let problem =
+        format!("the backup co-locates {} with {} segments", quoted(prefix.as_bytes()), rule.segments);
     Err(Error::Conflict(format!("{problem}, and the cluster {obstacle}; restore into a new cluster")))
 }
 

@@ -369,7 +369,7 @@ async fn the_updates_of_returned_machines_are_counted_and_listed() {
         cluster.wait_for_version("0.5").await;
         model.write(cluster, 1, "a=open b=open").await;
     }
-    model.write(&old, 1, "a=paid c=paid").await;
+    model.write(&old, 1, "a=paid c=\u{9b}new").await;
     old.kill(0);
     let terminal = Terminal::new(folder.path(), &new, "");
     let disk = old.data_directory(0);
@@ -377,14 +377,17 @@ async fn the_updates_of_returned_machines_are_counted_and_listed() {
         .succeeds(&format!("evenkeel backup returned.jsonl.zst --data-directory {}", disk.display()))
         .await;
 
-    let said =
-        terminal.succeeds("evenkeel restore returned.jsonl.zst --keep-existing --output json 2>&1").await;
-    assert!(said.contains(r#""differing":1"#) && said.contains("--diff` lists"), "{said}");
     let steps = blocks("disaster-recovery.md", "Start over", "sh");
     let listed = terminal.succeeds(steps.iter().find(|step| step.contains("--diff")).unwrap()).await;
     let sides = listed.lines().map(|line| line.parse::<Value>().unwrap());
-    let sides: Vec<String> = sides.map(|side| format!("{} {}", side["in"], side["value"])).collect();
-    assert_eq!(sides, [r#""cluster" "open""#, r#""backup" "paid""#]);
+    let text = |side: &Value, field: &str| side[field].as_str().unwrap().to_owned();
+    let sides =
+        sides.map(|side| format!("{:.1} {} {}", text(&side, "key"), text(&side, "in"), text(&side, "value")));
+    let expected = ["a backup paid", "a cluster open", "c backup \u{9b}new"];
+    assert!(sides.collect::<BTreeSet<_>>().iter().eq(expected) && !listed.contains('\u{9b}'), "{listed}");
+    let said =
+        terminal.succeeds("evenkeel restore returned.jsonl.zst --keep-existing --output json 2>&1").await;
+    assert!(said.contains(r#""differing":1"#) && said.contains("--diff` lists"), "{said}");
     terminal.succeeds("evenkeel restore returned.jsonl.zst --overwrite 2>&1").await;
     assert_eq!(records(&new.client()).await, model.0);
 }

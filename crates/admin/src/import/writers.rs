@@ -31,7 +31,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use crate::failure::Failure;
 use crate::import::item::{Item, Place};
-use crate::output::records::readable;
+use crate::output::records::{quoted, readable};
 use crate::output::{bar, note};
 use crate::window::{Permit, Window};
 
@@ -270,11 +270,8 @@ impl Writer {
                 Err(error) => return self.refused(&line, error),
             }
         }
-        let key = readable(&line.key);
-        Err(Failure::new(
-            1,
-            format!("{key:?} keeps changing while it is written here; stop its other writers"),
-        ))
+        let key = quoted(&line.key);
+        Err(Failure::new(1, format!("{key} keeps changing while it is written here; stop its other writers")))
     }
 
     async fn put(&self, line: &Item, condition: Condition, permit: &Permit) -> Result<(), ClientError> {
@@ -295,13 +292,13 @@ impl Writer {
     fn refused(&self, line: &Item, error: ClientError) -> Result<(), Failure> {
         let Writers { existing, too_large, bar, tally, .. } = &self.shared;
         if error.refusal().is_some_and(|refusal| refusal.reason == "KEY_LOCKED") {
-            let key = readable(&line.key);
+            let key = quoted(&line.key);
             if *existing != Existing::ReplaceUnlessLocked {
                 let Failure { code, message } = error.into();
-                return Err(Failure::new(code, format!("{key:?}: {message}")));
+                return Err(Failure::new(code, format!("{key}: {message}")));
             }
             tally.leave_different(&line.key);
-            bar.suspend(|| note(format_args!("{key:?} is a key lock that is held, and stays as it is")));
+            bar.suspend(|| note(format_args!("{key} is a key lock that is held, and stays as it is")));
             return Ok(());
         }
         let bytes_max = error.refusal().and_then(|refusal| value_bytes_max(refusal, line.value.len()));

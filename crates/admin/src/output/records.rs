@@ -21,6 +21,11 @@ pub fn readable(bytes: &[u8]) -> String {
     }
 }
 
+/// Like [`readable`], in quotes for a message.
+pub fn quoted(bytes: &[u8]) -> String {
+    format!("\"{}\"", readable(bytes))
+}
+
 /// Like [`readable`], truncated to fit into a table.
 pub fn shortened(bytes: &[u8]) -> String {
     let text = readable(bytes);
@@ -76,6 +81,7 @@ mod tests {
     fn binary_is_shown_as_hexadecimal() {
         assert_eq!(readable("größe 1".as_bytes()), "größe 1");
         assert_eq!(readable(b"a\nb"), "a\\nb");
+        assert_eq!(quoted(b"a\n\\b"), r#""a\n\b""#);
         assert_eq!(readable(&[0xff, 0x00]), "0xff00");
         assert_eq!(shortened("ü".repeat(70).as_bytes()).chars().count(), VALUE_CHARS_MAX + 1);
     }

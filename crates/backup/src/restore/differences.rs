@@ -2,7 +2,7 @@
 
 use evenkeel_admin::import::external_sort::Sorter;
 use evenkeel_admin::import::item::Item;
-use evenkeel_admin::output::print;
+use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::records::insert_bytes;
 use serde_json::{Map, Value};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -23,7 +23,7 @@ pub fn list(side: &str, key: &[u8], value: &[u8], ttl_ms: u64) -> Result<(), Err
     if ttl_ms > 0 {
         fields.insert("ttlMs".into(), ttl_ms.into());
     }
-    Ok(print(Value::Object(fields))?)
+    Ok(Output::Ndjson.print_one_of_many(Value::Object(fields))?)
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use evenkeel_admin::output::note;
+use evenkeel_admin::output::records::quoted;
 use evenkeel_cluster::restore_source::RestoreSource;
 use evenkeel_protocol::v2::Colocation;
 
@@ -79,7 +80,7 @@ impl Input {
             }
             Err(problem) => problem,
         };
-        let problem = format!("--until {text:?}: {problem}");
+        let problem = format!("--until {}: {problem}", quoted(text.as_bytes()));
         Err(match files {
             Files::Directory(directory) => directory.outside(&problem),
             Files::One(_) => Error::Invalid(problem),

@@ -28,7 +28,7 @@ use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::import::writers::{Existing, Tally, TooLarge, Writers};
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::note;
-use evenkeel_admin::output::records::readable;
+use evenkeel_admin::output::records::quoted;
 use evenkeel_client::{Client, ClusterUuid, ListQuery};
 use evenkeel_cluster::restore_source::RestoreSource;
 use evenkeel_protocol::token_floor;
@@ -212,9 +212,9 @@ impl Restorer<'_> {
         input.choose_cluster(&digits(target), state)?;
         if let (Some(key), None) = (&record, &mark) {
             return Err(Error::Conflict(format!(
-                "the cluster has records, such as {:?}; with --overwrite those of the backup replace them where keys are the same, \
+                "the cluster has records, such as {}; with --overwrite those of the backup replace them where keys are the same, \
                      and others stay. With --keep-existing they all stay",
-                readable(key)
+                quoted(key)
             )));
         }
         if let (Files::Directory(directory), None) = (&input.files, &input.until) {
@@ -345,7 +345,7 @@ impl Restorer<'_> {
         let (name, at) = (&prepared.backup.parts[0].name, prepared.backup.last().at());
         let none = match self.only {
             Some(_) => "no such record was in these partitions".to_owned(),
-            None if !self.is_whole() => format!("no key began with {:?}", readable(&self.prefix)),
+            None if !self.is_whole() => format!("no key began with {}", quoted(&self.prefix)),
             None if has_until => "the cluster had no record".to_owned(),
             None => {
                 return Err(Error::Conflict(format!(

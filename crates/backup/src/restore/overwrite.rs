@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use evenkeel_admin::import::writers::Existing;
 use evenkeel_admin::output::note;
-use evenkeel_admin::output::records::readable;
+use evenkeel_admin::output::records::quoted;
 use evenkeel_admin::window::Window;
 use evenkeel_client::Client;
 use evenkeel_protocol::v1::Consistency;
@@ -38,7 +38,7 @@ pub struct Differing {
 
 impl Differing {
     fn described(&self) -> String {
-        let example = self.example.as_ref().map(|key| format!(", such as {:?},", readable(key)));
+        let example = self.example.as_ref().map(|key| format!(", such as {},", quoted(key)));
         format!("{} records{}", self.count, example.unwrap_or_default())
     }
 
@@ -61,7 +61,7 @@ impl Differing {
     }
 }
 
-/// Reads the backup's keys from the cluster, and `lists` those that differ. Also returns how many are missing.
+/// Reads the backup's keys from the cluster, and `lists` those that differ or are missing. Also returns how many are missing.
 pub async fn compare(client: &Client, prepared: &Prepared, lists: bool) -> Result<(Differing, u64), Error> {
     let progress = Progress::of_lines("compared");
     let window = &Window::default();
@@ -76,7 +76,12 @@ pub async fn compare(client: &Client, prepared: &Prepared, lists: bool) -> Resul
     while let Some((item, current)) = gets.try_next().await? {
         progress.bar.inc(1);
         match current {
-            None => missing += 1,
+            None => {
+                if lists {
+                    list(BACKUP, &item.key, &item.value, item.ttl_ms)?;
+                }
+                missing += 1;
+            }
             Some(record) if record.value == item.value && record.ttl_ms == item.ttl_ms => {}
             Some(record) => {
                 if lists {

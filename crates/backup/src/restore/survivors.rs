@@ -153,7 +153,9 @@ impl Survivors {
                 let Item { key, value, ttl_ms, .. } = record?;
                 match found.remembers(&key) {
                     true if self.lists_differences => list(&source.name, &key, &value, ttl_ms)?,
-                    true => examples.entry(key).or_default()[side] = Some(format!("{:?}", shortened(&value))),
+                    true => {
+                        examples.entry(key).or_default()[side] = Some(format!("\"{}\"", shortened(&value)))
+                    }
                     false => {}
                 }
             }
@@ -171,7 +173,7 @@ impl Survivors {
         text += &format!("\n  {} have different values", found.changed);
         for (key, values) in examples {
             let [one, other] = values.map(|value| value.unwrap_or_else(|| "missing".to_owned()));
-            text += &format!("\n  {:?} is {one} in {first}, and {other} in {second}", shortened(&key));
+            text += &format!("\n  \"{}\" is {one} in {first}, and {other} in {second}", shortened(&key));
         }
         Ok(Some(text))
     }

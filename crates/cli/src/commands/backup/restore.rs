@@ -59,8 +59,8 @@ pub struct RestoreArgs {
     /// Where nothing shows which file is the latest, take this one: the backup, or one of --survivors; may be repeated
     #[arg(long, value_name = "FILE", requires = "survivors")]
     prefer: Vec<PathBuf>,
-    /// Change nothing, and print as JSON Lines the records that have other values in the cluster, or in which the files
-    /// disagree
+    /// Change nothing, and print as JSON Lines the records that are missing or have other values in the cluster, or in
+    /// which the files disagree
     #[arg(long, conflicts_with = "abandon")]
     diff: bool,
     /// Check the file, the cluster and the caller's rights, and change nothing
