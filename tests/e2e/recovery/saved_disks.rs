@@ -362,6 +362,33 @@ async fn a_found_disk_repairs_lost_writes_and_no_older_file_wins() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_restore_reports_only_the_files_that_it_uses() {
+    let (folder, mut model) = (tempfile::tempdir().unwrap(), Model::default());
+    let (mut old, new) = (Cluster::start(relaxed(1, 2)).await, Cluster::start(relaxed(1, 2)).await);
+    old.wait_for_version("0.5").await;
+    let terminal = Terminal::new(folder.path(), &old, "");
+    model.write(&old, 1, "a=open").await;
+    terminal.succeeds("evenkeel backup unused.zst").await;
+    for partition in [1, 2] {
+        model.write(&old, partition, "a=paid").await;
+    }
+    old.stop(0).await;
+    let save = format!("evenkeel backup disk --data-directory {} -o json", old.data_directory(0).display());
+    let disk: Value = terminal.succeeds(&save).await.parse().unwrap();
+
+    new.wait_for_version("0.5").await;
+    let terminal = Terminal::new(folder.path(), &new, "");
+    for flag in ["--dry-run", ""] {
+        let said = terminal
+            .succeeds(&format!("evenkeel restore unused.zst --survivors disk {flag} -o json 2>&1"))
+            .await;
+        let result: Value = said.lines().find(|line| line.starts_with('{')).unwrap().parse().unwrap();
+        assert!(result["at"] == disk["at"] && !said.contains("unused.zst"), "{said}");
+    }
+    assert_eq!(records(&new.client()).await, model.0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_updates_of_returned_machines_are_counted_and_listed() {
     let (folder, mut model) = (tempfile::tempdir().unwrap(), Model::default());
     let (mut old, new) = (Cluster::start(relaxed(1, 2)).await, Cluster::start(relaxed(1, 2)).await);

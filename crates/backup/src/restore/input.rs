@@ -214,6 +214,11 @@ impl Backup {
         self.combined.used().map(Source::last).max_by_key(|file| file.at()).unwrap_or_else(|| self.last())
     }
 
+    /// That of the first file that gives any records.
+    pub fn name(&self) -> &str {
+        &self.combined.used().next().map_or(&self.parts, |source| &source.parts)[0].name
+    }
+
     /// Whether all records are of one cut.
     pub fn is_consistent(&self) -> bool {
         self.combined.used().count() == 1 && self.newest().is_consistent()

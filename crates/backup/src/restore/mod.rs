@@ -234,13 +234,13 @@ impl Restorer<'_> {
                     "the cluster has a part of another backup than this one, which is as of {}; nothing was written. \
                      Continue that restore with `{}`. For this backup, start with an empty cluster, or mix the two \
                      after `evenkeel restore --abandon`",
-                    backup.last().at(),
+                    backup.newest().at(),
                     mark.command()
                 )));
             }
             _ => {}
         }
-        let had = backup.last().partitions_at_end();
+        let had = backup.combined.count;
         if self.is_whole() && (1..had).contains(&count) {
             note(format_args!(
                 "note: the backup is of {had} partitions, and this cluster has {count}; `evenkeel cluster set-partitions {}` \
@@ -342,7 +342,7 @@ impl Restorer<'_> {
         if prepared.latest.count() > 0 {
             return Ok(prepared);
         }
-        let (name, at) = (&prepared.backup.parts[0].name, prepared.backup.last().at());
+        let (name, at) = (prepared.backup.name(), prepared.backup.newest().at());
         let none = match self.only {
             Some(_) => "no such record was in these partitions".to_owned(),
             None if !self.is_whole() => format!("no key began with {}", quoted(&self.prefix)),
@@ -410,7 +410,7 @@ impl Restorer<'_> {
         if written + updated == 0 && there > 0 && self.tally.first_left.get().is_none() {
             note(format_args!(
                 "the cluster already has all keys of the backup as of {}; for deleted or lost ones, give --until an earlier time",
-                prepared.backup.last().at()
+                prepared.backup.newest().at()
             ));
         }
         match id {
@@ -438,7 +438,7 @@ impl Restorer<'_> {
             || {
                 json!({
                     "written": written, "alreadyThere": there, "updated": updated, "differing": differing.count,
-                    "consistent": prepared.backup.is_consistent(), "at": prepared.backup.last().at(),
+                    "consistent": prepared.backup.is_consistent(), "at": prepared.backup.newest().at(),
                     "mayLack": prepared.backup.may_lack(),
                 })
             },

@@ -9,6 +9,7 @@ use serde_json::json;
 
 use super::command_line;
 use super::input::Backup;
+use super::survivors::Source;
 use crate::error::Error;
 use crate::format::listed;
 use crate::latest::Latest;
@@ -65,25 +66,20 @@ impl Prepared {
         self.latest.records(self.wanted.clone().filter(self.backup.lines()))
     }
 
+    /// Names only the files that give records.
     pub fn description(&self) -> String {
-        let full = &self.backup.parts[0];
-        let header = &full.checked.summary.header;
-        let segments = match self.backup.parts.len() - 1 {
-            0 => String::new(),
-            1 => " and 1 segment".to_owned(),
-            count => format!(" and {count} segments"),
+        let describe = |source: &Source| {
+            let full = &source.parts[0];
+            let segments = match source.parts.len() - 1 {
+                0 => String::new(),
+                1 => " and 1 segment".to_owned(),
+                count => format!(" and {count} segments"),
+            };
+            let origin = escape(&full.checked.summary.header.brokers.join(", ")).into_owned();
+            format!("from {}{segments}, the backup of {origin}; {}", full.name, source.last().instant())
         };
-        let survivors = self.backup.combined.sources.iter().skip(1);
-        let survivors: String =
-            survivors.map(|it| format!("\nand from {}: {}", it.name, it.last().instant())).collect();
-        format!(
-            "{} records from {}{segments}, the backup of {}; {}{}",
-            self.latest.count(),
-            full.name,
-            escape(&header.brokers.join(", ")),
-            self.backup.last().instant(),
-            survivors,
-        )
+        let sources: Vec<String> = self.backup.combined.used().map(describe).collect();
+        format!("{} records {}", self.latest.count(), sources.join("\nand "))
     }
 
     /// Says why the cluster goes on awaiting a restore, and what ends that.
@@ -105,7 +101,7 @@ impl Prepared {
     }
 
     pub fn show_dry_run(&self, output: Output) -> Result<(), Error> {
-        let (records, rules, last) = (self.latest.count(), &self.plan.missing, self.backup.last());
+        let (records, rules, last) = (self.latest.count(), &self.plan.missing, self.backup.newest());
         output.show(
             || {
                 format!(
@@ -116,7 +112,7 @@ impl Prepared {
             },
             || {
                 json!({
-                    "dryRun": true, "file": self.backup.parts[0].name, "records": records, "colocations": rules,
+                    "dryRun": true, "file": self.backup.name(), "records": records, "colocations": rules,
                     "consistent": self.backup.is_consistent(), "at": last.at(), "replaces": self.replaces,
                     "differing": self.differing, "mayLack": self.backup.may_lack(),
                 })

@@ -251,7 +251,7 @@ pub struct Combined {
     pub sources: Vec<Source>,
     pub rules: Vec<Colocation>,
     /// The most partitions that any source has. Those of `taken` are out of so many.
-    count: u32,
+    pub count: u32,
     /// The partitions that each source gives. Empty if there is only one source.
     taken: BTreeMap<usize, BTreeSet<u32>>,
     preferred: Vec<usize>,
