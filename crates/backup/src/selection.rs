@@ -11,13 +11,15 @@ use evenkeel_protocol::v2::Colocation;
 
 use crate::error::Error;
 use crate::feed::owners;
-use crate::format::Line;
+use crate::format::{Line, listed};
 
 /// Some of the cluster's partitions, with the keys that they had when the command began.
 #[derive(Clone, Debug)]
 pub struct Only {
     pub partitions: BTreeSet<u32>,
     owners: Owners,
+    /// Whether these are partitions of the files instead, whose keys are spread over those of the cluster.
+    pub is_of_files: bool,
 }
 
 impl Only {
@@ -30,6 +32,41 @@ impl Only {
             return Err(Error::Refused("the gateway knows no partition yet; see `evenkeel health`".into()));
         }
         Self::among(partitions, owners(client).await?).map(Some)
+    }
+
+    /// As [`Self::of`]. If the cluster's partitions are no parts of `out_of`, the numbers are those of the files.
+    pub async fn out_of(
+        partitions: BTreeSet<u32>,
+        out_of: Option<u32>,
+        client: &Client,
+    ) -> Result<Option<Self>, Error> {
+        match out_of {
+            Some(count @ 1..) if !owners(client).await?.count().is_multiple_of(count) => {
+                Ok(Some(Self { is_of_files: true, ..Self::among(partitions, Owners::fixed(count))? }))
+            }
+            _ => Self::of(partitions, client).await,
+        }
+    }
+
+    /// Fails unless these name all keys of the partitions that were meant. Those were `out_of` so many, or else as many as
+    /// the files began with. The files end with `at_end`.
+    pub fn check_count(&self, out_of: Option<u32>, at_first: u32, at_end: u32) -> Result<(), Error> {
+        match out_of {
+            Some(count) if self.is_of_files && !count.is_multiple_of(at_end) => Err(Error::Invalid(format!(
+                "--out-of {count}: the cluster has never had so many partitions, and the files have {at_end}; give a count \
+                 of either"
+            ))),
+            Some(_) if self.is_of_files => Ok(()),
+            Some(count) => self.refuse_unnamed_children(self.earlier_count(count)?),
+            None => self.refuse_unnamed_children(at_first),
+        }
+    }
+
+    /// Whether any selected key can be in this partition, out of so many.
+    pub fn overlaps(&self, partition: u32, count: u32) -> bool {
+        self.with_waiting_children()
+            .iter()
+            .any(|id| share_keys((*id, self.owners.count()), (partition, count)))
     }
 
     /// Fails unless the cluster has these partitions, and they have their keys.
@@ -51,7 +88,7 @@ impl Only {
                 )));
             }
         }
-        Ok(Self { partitions, owners })
+        Ok(Self { partitions, owners, is_of_files: false })
     }
 
     /// Without the children whose keys are still in their parents.
@@ -68,7 +105,7 @@ impl Only {
     }
 
     /// Fails unless the cluster has had so many partitions.
-    pub fn earlier_count(&self, count: u32) -> Result<u32, Error> {
+    fn earlier_count(&self, count: u32) -> Result<u32, Error> {
         let (first, now) = (self.owners.first_count(), self.owners.count());
         if count.is_multiple_of(first) && now.is_multiple_of(count) {
             return Ok(count);
@@ -80,7 +117,7 @@ impl Only {
 
     /// Fails if other partitions have taken keys from these since there were `had` partitions. A loss before that
     /// split concerns them too.
-    pub fn refuse_unnamed_children(&self, had: u32) -> Result<(), Error> {
+    fn refuse_unnamed_children(&self, had: u32) -> Result<(), Error> {
         let named: BTreeSet<PartitionId> = self.partitions.iter().copied().map(PartitionId).collect();
         let mut all = named.clone();
         for child in self.owners.serving().filter(|id| id.0 > had) {
@@ -102,6 +139,15 @@ impl Only {
     fn has(&self, rules: &[Colocation], key: &[u8]) -> bool {
         self.partitions.contains(&self.owners.of_key(rules, key).0)
     }
+}
+
+/// The flags that select exactly the keys of these partitions of a file, in a cluster that has `now` partitions. The file
+/// began with `at_first`, and ends with `at_end`.
+pub fn flags_for(partitions: &BTreeSet<u32>, at_first: u32, at_end: u32, now: u32) -> String {
+    let count = if now.is_multiple_of(at_end) { now } else { at_end };
+    let selected = (1..=count).filter(|id| partitions.contains(&((id - 1) % at_end + 1))).collect();
+    let out_of = if count == now && now == at_first { String::new() } else { format!(" --out-of {count}") };
+    format!("--partition {}{out_of}", listed(&selected))
 }
 
 /// Whether two partitions, each with the number of partitions that it is one of, can have a key in common.
@@ -161,6 +207,13 @@ mod tests {
             {
                 assert_eq!(share_keys((one, one_count), (other, other_count)), found.contains(&(one, other)));
             }
+        }
+    }
+
+    #[test]
+    fn a_files_partitions_are_named_in_any_cluster() {
+        for (now, expected) in [(4, "2"), (8, "2,6 --out-of 8"), (2, "2 --out-of 4"), (3, "2 --out-of 4")] {
+            assert_eq!(flags_for(&[2].into(), 4, 4, now), format!("--partition {expected}"));
         }
     }
 

@@ -352,9 +352,16 @@ async fn a_found_disk_repairs_lost_writes_and_no_older_file_wins() {
     assert!(records(&new.client()).await.is_empty());
     recovered.retain(|key, _| partition_of(key, 2).0 == 1);
     recovered.extend(before_loss.clone().into_iter().filter(|(key, _)| partition_of(key, 2).0 == 2));
-    for (preferred, expected) in [("recovered", recovered), ("/backup", before_loss)] {
-        terminal.succeeds(&format!("{restore} --prefer {preferred} 2>&1")).await;
+    for (preferred, mut expected, other) in
+        [("recovered", recovered.clone(), &before_loss), ("/backup", before_loss.clone(), &recovered)]
+    {
+        let said = terminal.succeeds(&format!("{restore} --prefer {preferred} 2>&1")).await;
         assert_eq!(records(&new.client()).await, expected, "{preferred}");
+        // The other file adds to the disputed partition alone, although this cluster has other partitions.
+        let compare = said.split('`').find(|part| part.ends_with("--diff")).unwrap();
+        terminal.succeeds(&format!("{} 2>&1", compare.replace("--diff", "--overwrite"))).await;
+        expected.extend(other.clone());
+        assert_eq!(records(&new.client()).await, expected, "{compare}");
         for key in expected.into_keys() {
             new.client().delete(key, None).await.unwrap();
         }

@@ -11,7 +11,7 @@ use evenkeel_cluster::restore_source::RestoreSource;
 use evenkeel_protocol::v2::Colocation;
 
 use super::survivors::{Combined, Source, Survivors};
-use crate::directory::{CLOCK_SKEW_MAX, compact, segments_after};
+use crate::directory::{CLOCK_SKEW_MAX, compact, digits, segments_after};
 use crate::error::Error;
 use crate::format::{Line, Summary, Time, UNREPAIRED, listed};
 use crate::latest::ChangedKeys;
@@ -19,6 +19,7 @@ use crate::mark;
 use crate::part::{OnLine, Part, Unchecked, shown, warn_of_lacking_writes};
 use crate::preflight::Plan;
 use crate::progress::Progress;
+use crate::selection::Only;
 use crate::source::{Directory, Loss, refuse_segment};
 use crate::until;
 
@@ -135,15 +136,24 @@ impl Input {
         );
         let parts: Arc<[Part]> = parts.into();
         let name = directory.as_ref().map_or_else(|| parts[0].name.clone(), |it| shown(&it.path));
-        let mut sources = vec![Source { name, parts: Arc::clone(&parts) }];
+        let last = &parts[parts.len() - 1].checked.summary;
+        let mut arguments = self.survivors.typed(0);
+        if directory.is_some() {
+            arguments.extend(last.header.cluster().map(|uuid| format!(" --cluster {}", digits(Some(uuid)))));
+            arguments += &format!(" --until {}", last.at());
+        }
+        let mut sources = vec![Source { name, arguments, parts: Arc::clone(&parts) }];
+        // The command that continues a restore has --until only to find the same backup.
+        let is_continued = mark.is_some_and(|mark| mark.checksum.starts_with(&last.checksum));
         for part in self.survivors.check(on_line)? {
-            if let Some((_, time)) = until.filter(|(_, time)| part.at() > *time) {
+            if let Some((_, time)) = until.filter(|(_, time)| part.at() > *time && !is_continued) {
                 note(format_args!(
                     "warning: --until does not apply to {}, which has later writes and deletes; for the state at {time}, leave --survivors out",
                     part.name
                 ));
             }
-            sources.push(Source { name: part.name.clone(), parts: Arc::new([part]) });
+            let arguments = self.survivors.typed(sources.len());
+            sources.push(Source { name: part.name.clone(), arguments, parts: Arc::new([part]) });
         }
         drop(progress);
         // Also of a file that gives nothing: what its disk has lost may be later than the others.
@@ -249,12 +259,15 @@ impl Backup {
         self.lacks_partitions() || !self.may_lack().is_empty()
     }
 
-    /// Warns if these files may lack records that the operator expects of a whole restore.
-    pub fn warn_if_incomplete(&self) {
+    /// Warns if these files may lack records that the operator expects of these partitions, or of all.
+    pub fn warn_if_incomplete(&self, only: Option<&Only>) {
         let last = self.last();
-        let unrepaired = self.may_lack().into_iter().filter(|(_, why)| why.contains(UNREPAIRED));
+        let is_wanted = |id: u32| only.is_none_or(|only| only.overlaps(id, self.combined.count));
+        let unrepaired =
+            self.may_lack().into_iter().filter(|(id, why)| is_wanted(*id) && why.contains(UNREPAIRED));
         warn_of_lacking_writes("this backup", unrepaired);
-        let missing = self.combined.missing();
+        let mut missing = self.combined.missing();
+        missing.retain(|id| is_wanted(*id));
         if !missing.is_empty() {
             note(format_args!(
                 "warning: no file has partition {}, and this deletes nothing that an older backup has restored; \
@@ -263,7 +276,7 @@ impl Backup {
             ));
         }
         if let Some(Ok(Some(Loss { before, partitions, .. }))) =
-            self.directory.as_ref().map(|it| it.last_loss(last, |_, _| true))
+            self.directory.as_ref().map(|it| it.last_loss(last, |id, _| is_wanted(id)))
         {
             note(format_args!(
                 "warning: partition {} lost data before this backup. Unless that was restored in time, only the \

@@ -71,7 +71,8 @@ pub struct Restore {
     pub prefix: Bytes,
     /// Only the keys of these partitions of the cluster; empty for all.
     pub partitions: BTreeSet<u32>,
-    /// How many partitions the cluster had when those were lost; `None` for as many as in the full backup.
+    /// How many partitions the cluster had when those were lost, or the files have; `None` for as many as in the full
+    /// backup.
     pub out_of: Option<u32>,
     /// What happens to records that the cluster has.
     pub existing: Existing,
@@ -132,11 +133,14 @@ impl Restore {
             return if self.diff { Ok(()) } else { prepared.show_dry_run(self.output) };
         }
         let client = connect(connection, self.in_flight).await?;
-        restore.only = Only::of(self.partitions, &client).await?;
+        restore.only = Only::out_of(self.partitions, self.out_of, &client).await?;
         let mut prepared = Box::pin(restore.prepare(&client, input)).await?;
         if let Some(only) = &restore.only {
-            let had = self.out_of.map(|count| only.earlier_count(count)).transpose()?;
-            only.refuse_unnamed_children(had.unwrap_or(prepared.backup.last().header.partitions))?;
+            only.check_count(
+                self.out_of,
+                prepared.backup.last().header.partitions,
+                prepared.backup.combined.count,
+            )?;
         }
         if self.diff {
             let (differing, missing) = Box::pin(overwrite::compare(&client, &prepared, true)).await?;
@@ -155,6 +159,7 @@ impl Restore {
             return prepared.show_dry_run(self.output);
         }
         Box::pin(restore.write(&client, &prepared, typed)).await?;
+        prepared.backup.combined.explain_overruled(prepared.cluster_count);
         restore.show(&prepared, self.output)
     }
 }
@@ -259,6 +264,7 @@ impl Restorer<'_> {
         let plan = plan.for_cluster(client, self.only.is_some()).await?;
         let mut prepared = self.select(backup, plan, until.is_some())?;
         prepared.closes = closes;
+        prepared.cluster_count = count;
         // A cluster's own partitions refuse applications by themselves.
         let replaces_cluster = closes && self.is_whole() && !prepared.plan.is_own;
         prepared.stays_awaited = is_awaited && prepared.backup.lacks_partitions()
@@ -281,7 +287,7 @@ impl Restorer<'_> {
         }
         if self.prefix.is_empty() {
             prepared.losses = Losses::read(client).await?;
-            prepared.refilled = Box::pin(self.refilled(client, &prepared, count)).await?;
+            prepared.refilled = Box::pin(self.refilled(client, &prepared)).await?;
         }
         prepared.has_better |= prepared.plan.is_own && prepared.backup.is_incomplete();
         if !is_empty && overwrite::replaces(self.existing) {
@@ -290,13 +296,13 @@ impl Restorer<'_> {
         Ok(prepared)
     }
 
-    /// The lost partitions, of the cluster's `count`, that will be exactly as in the best backup. One that has records
+    /// The lost partitions that will be exactly as in the best backup. One that has records
     /// may keep outdated ones, which only `--lost-writes` finds.
-    async fn refilled(&self, client: &Client, prepared: &Prepared, count: u32) -> Result<Losses, Error> {
+    async fn refilled(&self, client: &Client, prepared: &Prepared) -> Result<Losses, Error> {
         let candidates = prepared.losses.filter(|id, recovery| {
             !prepared.has_better
-                && self.only.as_ref().is_none_or(|only| only.partitions.contains(&id))
-                && prepared.backup.combined.can_repair(id, count, recovery)
+                && self.only.as_ref().is_none_or(|only| !only.is_of_files && only.partitions.contains(&id))
+                && prepared.backup.combined.can_repair(id, prepared.cluster_count, recovery)
         });
         let mut exact = BTreeSet::new();
         for id in candidates.partitions() {
@@ -321,7 +327,8 @@ impl Restorer<'_> {
     /// The key of a record that the restore may meet.
     async fn some_record(&self, client: &Client) -> Result<Option<Bytes>, Error> {
         // 0 lists all partitions.
-        for partition_id in self.only.as_ref().map_or_else(|| [0].into(), |only| only.partitions.clone()) {
+        let named = self.only.as_ref().filter(|only| !only.is_of_files);
+        for partition_id in named.map_or_else(|| [0].into(), |only| only.partitions.clone()) {
             if let Some(key) = self.record_in(client, partition_id).await? {
                 return Ok(Some(key));
             }
@@ -337,7 +344,7 @@ impl Restorer<'_> {
 
     /// The second pass. Says so if its result is unlikely to be what the operator wants.
     fn select(&self, backup: Backup, plan: Plan, has_until: bool) -> Result<Prepared, Error> {
-        backup.warn_if_incomplete();
+        backup.warn_if_incomplete(self.only.as_ref());
         let prepared = Prepared::select(backup, plan, self.prefix.clone(), self.only.clone())?;
         if prepared.latest.count() > 0 {
             return Ok(prepared);
@@ -455,7 +462,7 @@ impl Restorer<'_> {
             Writers { count, existing, too_large: TooLarge::Fail, bar: progress.bar.clone(), tally };
         writers.write(&(self.guard)(client.clone()), prepared.records()).await?;
         let mut lost = present::recovered_between(&before, &client.topology().await?.partitions);
-        lost.retain(|id| self.only.as_ref().is_none_or(|only| only.partitions.contains(id)));
+        lost.retain(|id| self.only.as_ref().is_none_or(|only| only.overlaps(*id, prepared.cluster_count)));
         if lost.is_empty() {
             return Ok(());
         }

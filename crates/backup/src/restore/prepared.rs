@@ -24,6 +24,8 @@ pub struct Prepared {
     pub plan: Plan,
     pub wanted: Wanted,
     pub latest: Latest,
+    /// How many partitions the cluster has. 0 in a dry run for an empty one.
+    pub cluster_count: u32,
     /// How many records of the cluster get another value. `None` unless they were counted for `--overwrite`.
     pub replaces: Option<u64>,
     /// How many stay with another value. `None` unless they were counted for a dry run of `--keep-existing`.
@@ -51,6 +53,7 @@ impl Prepared {
             plan,
             wanted,
             latest,
+            cluster_count: 0,
             replaces: None,
             differing: None,
             has_better: false,

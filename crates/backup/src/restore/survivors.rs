@@ -22,7 +22,7 @@ use crate::format::{Header, Line, Summary, listed};
 use crate::latest::{ChangedKeys, Latest};
 use crate::part::{OnLine, Part, Unchecked, shown};
 use crate::precedence::{is_before_loss, latest, odd_part};
-use crate::selection::share_keys;
+use crate::selection::{flags_for, share_keys};
 use crate::source::refuse_segment;
 
 /// How many differing keys a refusal shows.
@@ -73,6 +73,11 @@ impl Survivors {
         Ok(Self { files, paths, preferred, lists_differences })
     }
 
+    /// The backup for 0, and otherwise a file of `--survivors`, as it was typed and quoted for a shell.
+    pub fn typed(&self, source: usize) -> String {
+        shell_command(self.paths.get(source).map(|path| path.as_os_str().as_encoded_bytes()))
+    }
+
     /// The first pass over these files.
     pub fn check(&mut self, on_line: OnLine<'_>) -> Result<Vec<Part>, Error> {
         let mut parts = Vec::new();
@@ -90,8 +95,8 @@ impl Survivors {
         let rules = sources.iter().map(|it| it.last().colocations()).max_by_key(|rules| rules.len());
         let rules = rules.unwrap_or_default().to_vec();
         let count = sources.iter().map(|it| it.last().partitions_at_end()).max().unwrap_or(1);
-        let mut combined =
-            Combined { sources, rules, count, taken: BTreeMap::new(), preferred: self.preferred.clone() };
+        let (taken, preferred, overruled) = (BTreeMap::new(), self.preferred.clone(), BTreeMap::new());
+        let mut combined = Combined { sources, rules, count, taken, preferred, overruled };
         if combined.sources.len() == 1 {
             return Ok(combined);
         }
@@ -102,19 +107,22 @@ impl Survivors {
             by_candidates.entry(latest(&states, partition)).or_default().insert(partition);
         }
         let mut taken = BTreeMap::<usize, BTreeSet<u32>>::new();
+        let mut overruled = BTreeMap::<usize, BTreeSet<u32>>::new();
         let mut disagreements = Vec::new();
         for (candidates, partitions) in by_candidates {
-            let Some((&first, rivals)) = candidates.split_first() else { continue };
             let preferred = self.preferred.iter().copied().find(|it| candidates.contains(it));
-            for &rival in rivals {
-                let pair = [first.min(rival), first.max(rival)];
+            let Some(chosen) = preferred.or(candidates.first().copied()) else { continue };
+            for rival in candidates.into_iter().filter(|it| *it != chosen) {
+                let pair = [chosen.min(rival), chosen.max(rival)];
                 let Some(found) = self.compare(&combined, pair, &partitions, changed)? else { continue };
-                match preferred {
-                    Some(_) => note(format_args!("warning: {found}")),
-                    None => disagreements.push((found, pair)),
+                if preferred.is_some() {
+                    note(format_args!("note: {found}"));
+                    overruled.entry(rival).or_default().extend(&partitions);
+                } else {
+                    disagreements.push((found, pair));
                 }
             }
-            taken.entry(preferred.unwrap_or(first)).or_default().extend(partitions);
+            taken.entry(chosen).or_default().extend(partitions);
         }
         if !disagreements.is_empty() {
             return Err(self.refusal(disagreements));
@@ -127,6 +135,7 @@ impl Survivors {
             ));
         }
         combined.taken = taken;
+        combined.overruled = overruled;
         Ok(combined)
     }
 
@@ -181,9 +190,7 @@ impl Survivors {
     fn refusal(&self, disagreements: Vec<(String, [usize; 2])>) -> Error {
         let (texts, pairs): (Vec<String>, Vec<[usize; 2]>) = disagreements.into_iter().unzip();
         let candidates: BTreeSet<usize> = pairs.into_iter().flatten().collect();
-        let way = |at: usize| {
-            format!("`--prefer {}`", shell_command([self.paths[at].as_os_str().as_encoded_bytes()]))
-        };
+        let way = |at: usize| format!("`--prefer {}`", self.typed(at));
         Error::Conflict(format!(
             "{}\nNothing was written. `{}` lists those keys. To take those partitions from one of the files, add {}",
             texts.join("\n"),
@@ -230,6 +237,8 @@ fn refuse_other_clusters(sources: &[Source]) -> Result<(), Error> {
 pub struct Source {
     /// What messages call it.
     pub name: String,
+    /// The words after `evenkeel restore` that select it, quoted for a shell.
+    pub arguments: String,
     /// At least one, and each continues the one before it.
     pub parts: Arc<[Part]>,
 }
@@ -255,9 +264,27 @@ pub struct Combined {
     /// The partitions that each source gives. Empty if there is only one source.
     taken: BTreeMap<usize, BTreeSet<u32>>,
     preferred: Vec<usize>,
+    /// The partitions in which each source has other records than the one that was preferred to it.
+    overruled: BTreeMap<usize, BTreeSet<u32>>,
 }
 
 impl Combined {
+    /// Says how to add records of the sources that `--prefer` has overruled, to a cluster with so many partitions. Only
+    /// the disputed partitions are selected, because those sources are known to be earlier in the others.
+    pub fn explain_overruled(&self, cluster_count: u32) {
+        for (at, partitions) in &self.overruled {
+            let source = &self.sources[*at];
+            let flags = flags_for(partitions, source.last().header.partitions, self.count, cluster_count);
+            note(format_args!(
+                "note: {} may have later records of partition {}. `evenkeel restore {} {flags} --diff` lists them. To take \
+                 some, give --prefix with --overwrite or --keep-existing in place of --diff",
+                source.name,
+                listed(partitions),
+                source.arguments
+            ));
+        }
+    }
+
     /// The sources that give any partition.
     pub fn used(&self) -> impl Iterator<Item = &Source> {
         let is_used = |(at, _): &(usize, &Source)| self.taken.is_empty() || self.taken.contains_key(at);

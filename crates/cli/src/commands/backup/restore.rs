@@ -45,7 +45,8 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "N", value_delimiter = ',', value_parser = partitions)]
     partition: Vec<RangeInclusive<u32>>,
     /// With --partition, how many partitions the cluster had when the records were lost; those that were split from
-    /// the named ones since must be named too [default: as in the full backup]
+    /// the named ones since must be named too. With the count of a backup of another cluster, they are that
+    /// backup's partitions [default: as in the full backup]
     #[arg(long, value_name = "COUNT", requires = "partition")]
     out_of: Option<u32>,
     /// After the loss of a majority or of a partition: apply only the writes and deletes that the backup or the saved disk
