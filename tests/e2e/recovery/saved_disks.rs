@@ -1,6 +1,6 @@
 //! A saved disk has all that its directory still gives, and a restore leaves no write behind in silence.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -138,6 +138,65 @@ async fn a_damaged_disk_gives_what_it_can_and_says_what_it_lacks() {
     assert!(refused.contains("the WAL is missing") && !folder.path().join("none").exists(), "{refused}");
 }
 
+/// Stops the only broker, and returns its files of large values.
+async fn stop_with_value_files(cluster: &mut Cluster) -> BTreeSet<PathBuf> {
+    cluster.stop(0).await;
+    let data = cluster.data_directory(0);
+    let files = data.join("state/tree/blobs").read_dir().unwrap().map(|entry| entry.unwrap().path());
+    files.map(|file| file.strip_prefix(&data).unwrap().to_owned()).collect()
+}
+
+/// Restarts the only broker around these writes, and returns a file of large values that has only them.
+async fn write_into_a_file(cluster: &mut Cluster, model: &mut Model, writes: &[(Bytes, String)]) -> PathBuf {
+    let earlier = stop_with_value_files(cluster).await;
+    cluster.restart(0);
+    until_succeeds(cluster, "list --count").await;
+    for (key, value) in writes {
+        cluster.client().put(key.clone(), value.clone(), None).await.unwrap();
+        model.0.insert(key.clone(), value.clone().into());
+    }
+    (&stop_with_value_files(cluster).await - &earlier).pop_first().unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cut_or_missing_file_of_values_costs_only_its_partitions() {
+    let (folder, mut model) = (tempfile::tempdir().unwrap(), Model::default());
+    let mut cluster = Cluster::start(relaxed(1, 2)).await;
+    cluster.wait_for_version("0.5").await;
+    let large = "x".repeat(8_000);
+    for partition in [1, 2] {
+        model.write(&cluster, partition, &format!("a={large} b={large} c={large}")).await;
+    }
+    let is_second = |key: &Bytes| partition_of(key, 2).0 == 2;
+    // Values are stored in the order of their partitions, so the cut spares those of the first.
+    let writes: Vec<_> = model.0.keys().map(|key| (key.clone(), "y".repeat(8_000))).collect();
+    let shared = write_into_a_file(&mut cluster, &mut model, &writes).await;
+    cluster.restart(0);
+    until_succeeds(&cluster, "list --count").await;
+    let own = write_into_a_file(&mut cluster, &mut model, &[(key_in(2, 2), large)]).await;
+
+    let (whole, copy) = (cluster.data_directory(0), folder.path().join("copy"));
+    let damages: [(&PathBuf, Damage<'_>); 3] = [
+        (&own, &|file| std::fs::remove_file(file).unwrap()),
+        (&own, &|file| alter(file, |bytes, _| bytes.clear())),
+        (&shared, &|file| alter(file, |bytes, _| bytes.truncate(bytes.len() - 9_000))),
+    ];
+    for (file, damage) in damages {
+        copy_over(&whole, &copy);
+        remove(&copy, "log");
+        damage(&copy.join(file));
+        let (saved, warnings) = save(&[&copy]).await;
+        assert!(saved.iter().eq(model.0.iter().filter(|(key, _)| !is_second(key))), "{warnings}");
+        assert!(warnings.contains(file.strip_prefix("state").unwrap().to_str().unwrap()), "{warnings}");
+    }
+}
+
+/// A key of this partition, out of so many.
+fn key_in(partition: u32, count: u32) -> Bytes {
+    let mut keys = (0..).map(|number| Bytes::from(format!("key-{number}")));
+    keys.find(|key| partition_of(key, count).0 == partition).unwrap()
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_parent_gives_the_records_of_a_lost_child() {
     let (folder, mut model) = (tempfile::tempdir().unwrap(), Model::default());
@@ -169,6 +228,38 @@ async fn a_parent_gives_the_records_of_a_lost_child() {
     terminal.succeeds(&format!("evenkeel backup whole --data-directory {}", whole.display())).await;
     assert!(terminal.fails("evenkeel restore damaged --survivors copy").await.contains("--data-directory"));
     terminal.succeeds("evenkeel restore damaged --survivors whole 2>&1").await;
+    assert_eq!(records(&new.client()).await, model.0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_gives_the_child_that_a_later_disk_has_only_as_it_was_split() {
+    let (folder, mut model) = (tempfile::tempdir().unwrap(), Model::default());
+    let mut old = Cluster::start(relaxed(1, 2)).await;
+    old.wait_for_version("0.5").await;
+    let terminal = Terminal::new(folder.path(), &old, "");
+    let mut put = async |partition, value: &'static str| {
+        old.client().put(key_in(partition, 4), value, None).await.unwrap();
+        model.0.insert(key_in(partition, 4), value.into());
+    };
+    for partition in 1..=4 {
+        put(partition, "open").await;
+    }
+    until_succeeds(&old, "cluster set-partitions 4 --yes").await;
+    put(4, "shipped").await;
+    terminal.until_succeeds("evenkeel backup earlier.zst").await;
+    put(2, "returned").await;
+    old.stop(0).await;
+    let copy = folder.path().join("copy");
+    copy_over(&old.data_directory(0), &copy);
+    remove(&copy, "state");
+    let said = terminal.succeeds("evenkeel backup disk --data-directory copy 2>&1").await;
+    assert!(said.contains("as it was split from partition 2"), "{said}");
+
+    let new = Cluster::start(relaxed(1, 3)).await;
+    new.wait_for_version("0.5").await;
+    Terminal::new(folder.path(), &new, "")
+        .succeeds("evenkeel restore earlier.zst --survivors disk 2>&1")
+        .await;
     assert_eq!(records(&new.client()).await, model.0);
 }
 
@@ -212,7 +303,9 @@ async fn a_found_disk_repairs_lost_writes_and_no_older_file_wins() {
     old.wait_for_version("0.5").await;
     let terminal = Terminal::new(folder.path(), &old, "");
     let save_as = async |file: &str, directory: PathBuf| {
-        terminal.succeeds(&format!("evenkeel backup {file} --data-directory {}", directory.display())).await;
+        terminal
+            .succeeds(&format!("evenkeel backup {file} --data-directory {} 2>&1", directory.display()))
+            .await;
     };
     for partition in [1, 2] {
         model.write(&old, partition, "a=1 b=1 c=1").await;
@@ -259,13 +352,47 @@ async fn a_found_disk_repairs_lost_writes_and_no_older_file_wins() {
     assert!(records(&new.client()).await.is_empty());
     recovered.retain(|key, _| partition_of(key, 2).0 == 1);
     recovered.extend(before_loss.clone().into_iter().filter(|(key, _)| partition_of(key, 2).0 == 2));
-    for (preferred, expected) in [("recovered", recovered), ("/backup", before_loss)] {
-        terminal.succeeds(&format!("{restore} --prefer {preferred} 2>&1")).await;
+    for (preferred, mut expected, other) in
+        [("recovered", recovered.clone(), &before_loss), ("/backup", before_loss.clone(), &recovered)]
+    {
+        let said = terminal.succeeds(&format!("{restore} --prefer {preferred} 2>&1")).await;
         assert_eq!(records(&new.client()).await, expected, "{preferred}");
+        // The other file adds to the disputed partition alone, although this cluster has other partitions.
+        let compare = said.split('`').find(|part| part.ends_with("--diff")).unwrap();
+        terminal.succeeds(&format!("{} 2>&1", compare.replace("--diff", "--overwrite"))).await;
+        expected.extend(other.clone());
+        assert_eq!(records(&new.client()).await, expected, "{compare}");
         for key in expected.into_keys() {
             new.client().delete(key, None).await.unwrap();
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_reports_only_the_files_that_it_uses() {
+    let (folder, mut model) = (tempfile::tempdir().unwrap(), Model::default());
+    let (mut old, new) = (Cluster::start(relaxed(1, 2)).await, Cluster::start(relaxed(1, 2)).await);
+    old.wait_for_version("0.5").await;
+    let terminal = Terminal::new(folder.path(), &old, "");
+    model.write(&old, 1, "a=open").await;
+    terminal.succeeds("evenkeel backup unused.zst").await;
+    for partition in [1, 2] {
+        model.write(&old, partition, "a=paid").await;
+    }
+    old.stop(0).await;
+    let save = format!("evenkeel backup disk --data-directory {} -o json", old.data_directory(0).display());
+    let disk: Value = terminal.succeeds(&save).await.parse().unwrap();
+
+    new.wait_for_version("0.5").await;
+    let terminal = Terminal::new(folder.path(), &new, "");
+    for flag in ["--dry-run", ""] {
+        let said = terminal
+            .succeeds(&format!("evenkeel restore unused.zst --survivors disk {flag} -o json 2>&1"))
+            .await;
+        let result: Value = said.lines().find(|line| line.starts_with('{')).unwrap().parse().unwrap();
+        assert!(result["at"] == disk["at"] && !said.contains("unused.zst"), "{said}");
+    }
+    assert_eq!(records(&new.client()).await, model.0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -276,7 +403,7 @@ async fn the_updates_of_returned_machines_are_counted_and_listed() {
         cluster.wait_for_version("0.5").await;
         model.write(cluster, 1, "a=open b=open").await;
     }
-    model.write(&old, 1, "a=paid c=paid").await;
+    model.write(&old, 1, "a=paid c=\u{9b}new").await;
     old.kill(0);
     let terminal = Terminal::new(folder.path(), &new, "");
     let disk = old.data_directory(0);
@@ -284,14 +411,17 @@ async fn the_updates_of_returned_machines_are_counted_and_listed() {
         .succeeds(&format!("evenkeel backup returned.jsonl.zst --data-directory {}", disk.display()))
         .await;
 
-    let said =
-        terminal.succeeds("evenkeel restore returned.jsonl.zst --keep-existing --output json 2>&1").await;
-    assert!(said.contains(r#""differing":1"#) && said.contains("--diff` lists"), "{said}");
     let steps = blocks("disaster-recovery.md", "Start over", "sh");
     let listed = terminal.succeeds(steps.iter().find(|step| step.contains("--diff")).unwrap()).await;
     let sides = listed.lines().map(|line| line.parse::<Value>().unwrap());
-    let sides: Vec<String> = sides.map(|side| format!("{} {}", side["in"], side["value"])).collect();
-    assert_eq!(sides, [r#""cluster" "open""#, r#""backup" "paid""#]);
+    let text = |side: &Value, field: &str| side[field].as_str().unwrap().to_owned();
+    let sides =
+        sides.map(|side| format!("{:.1} {} {}", text(&side, "key"), text(&side, "in"), text(&side, "value")));
+    let expected = ["a backup paid", "a cluster open", "c backup \u{9b}new"];
+    assert!(sides.collect::<BTreeSet<_>>().iter().eq(expected) && !listed.contains('\u{9b}'), "{listed}");
+    let said =
+        terminal.succeeds("evenkeel restore returned.jsonl.zst --keep-existing --output json 2>&1").await;
+    assert!(said.contains(r#""differing":1"#) && said.contains("--diff` lists"), "{said}");
     terminal.succeeds("evenkeel restore returned.jsonl.zst --overwrite 2>&1").await;
     assert_eq!(records(&new.client()).await, model.0);
 }

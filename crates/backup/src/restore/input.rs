@@ -6,18 +6,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use evenkeel_admin::output::note;
+use evenkeel_admin::output::records::quoted;
 use evenkeel_cluster::restore_source::RestoreSource;
 use evenkeel_protocol::v2::Colocation;
 
 use super::survivors::{Combined, Source, Survivors};
-use crate::directory::{CLOCK_SKEW_MAX, compact, segments_after};
+use crate::directory::{CLOCK_SKEW_MAX, compact, digits, segments_after};
 use crate::error::Error;
-use crate::format::{Line, Summary, Time, listed};
+use crate::format::{Line, Summary, Time, UNREPAIRED, listed};
 use crate::latest::ChangedKeys;
 use crate::mark;
 use crate::part::{OnLine, Part, Unchecked, shown, warn_of_lacking_writes};
 use crate::preflight::Plan;
 use crate::progress::Progress;
+use crate::selection::Only;
 use crate::source::{Directory, Loss, refuse_segment};
 use crate::until;
 
@@ -79,7 +81,7 @@ impl Input {
             }
             Err(problem) => problem,
         };
-        let problem = format!("--until {text:?}: {problem}");
+        let problem = format!("--until {}: {problem}", quoted(text.as_bytes()));
         Err(match files {
             Files::Directory(directory) => directory.outside(&problem),
             Files::One(_) => Error::Invalid(problem),
@@ -134,19 +136,32 @@ impl Input {
         );
         let parts: Arc<[Part]> = parts.into();
         let name = directory.as_ref().map_or_else(|| parts[0].name.clone(), |it| shown(&it.path));
-        let mut sources = vec![Source { name, parts: Arc::clone(&parts) }];
+        let last = &parts[parts.len() - 1].checked.summary;
+        let mut arguments = self.survivors.typed(0);
+        if directory.is_some() {
+            arguments.extend(last.header.cluster().map(|uuid| format!(" --cluster {}", digits(Some(uuid)))));
+            arguments += &format!(" --until {}", last.at());
+        }
+        let mut sources = vec![Source { name, arguments, parts: Arc::clone(&parts) }];
+        // The command that continues a restore has --until only to find the same backup.
+        let is_continued = mark.is_some_and(|mark| mark.checksum.starts_with(&last.checksum));
         for part in self.survivors.check(on_line)? {
-            if let Some((_, time)) = until.filter(|(_, time)| part.at() > *time) {
+            if let Some((_, time)) = until.filter(|(_, time)| part.at() > *time && !is_continued) {
                 note(format_args!(
                     "warning: --until does not apply to {}, which has later writes and deletes; for the state at {time}, leave --survivors out",
                     part.name
                 ));
             }
-            sources.push(Source { name: part.name.clone(), parts: Arc::new([part]) });
+            let arguments = self.survivors.typed(sources.len());
+            sources.push(Source { name: part.name.clone(), arguments, parts: Arc::new([part]) });
         }
         drop(progress);
         // Also of a file that gives nothing: what its disk has lost may be later than the others.
-        sources.iter().for_each(|source| warn_of_lacking_writes(&source.name, source.last()));
+        for source in &sources {
+            // Another file may repair a loss, so that is judged once they are combined.
+            let damage = source.last().may_lack().into_iter().filter(|(_, why)| why != UNREPAIRED);
+            warn_of_lacking_writes(&source.name, damage);
+        }
         let combined = self.survivors.combine(sources, &changed)?;
         Ok(Backup { parts, combined, changed, directory })
     }
@@ -209,6 +224,11 @@ impl Backup {
         self.combined.used().map(Source::last).max_by_key(|file| file.at()).unwrap_or_else(|| self.last())
     }
 
+    /// That of the first file that gives any records.
+    pub fn name(&self) -> &str {
+        &self.combined.used().next().map_or(&self.parts, |source| &source.parts)[0].name
+    }
+
     /// Whether all records are of one cut.
     pub fn is_consistent(&self) -> bool {
         self.combined.used().count() == 1 && self.newest().is_consistent()
@@ -219,10 +239,12 @@ impl Backup {
         self.combined.checksum()
     }
 
-    /// What the saved disks say that they may lack, by partition.
+    /// What the files say that they may lack, by partition.
     pub fn may_lack(&self) -> BTreeMap<u32, String> {
         let mut all = BTreeMap::<u32, Vec<String>>::new();
-        for (partition, why) in self.combined.sources.iter().flat_map(|source| source.last().may_lack()) {
+        let unrestored = self.combined.unrestored();
+        let said = self.combined.sources.iter().flat_map(|source| source.last().may_lack());
+        for (partition, why) in said.filter(|(id, why)| why != UNREPAIRED || unrestored.contains(id)) {
             all.entry(partition).or_default().push(why);
         }
         all.into_iter().map(|(partition, causes)| (partition, causes.join("; "))).collect()
@@ -237,10 +259,15 @@ impl Backup {
         self.lacks_partitions() || !self.may_lack().is_empty()
     }
 
-    /// Warns if these files may lack records that the operator expects of a whole restore.
-    pub fn warn_if_incomplete(&self) {
+    /// Warns if these files may lack records that the operator expects of these partitions, or of all.
+    pub fn warn_if_incomplete(&self, only: Option<&Only>) {
         let last = self.last();
-        let missing = self.combined.missing();
+        let is_wanted = |id: u32| only.is_none_or(|only| only.overlaps(id, self.combined.count));
+        let unrepaired =
+            self.may_lack().into_iter().filter(|(id, why)| is_wanted(*id) && why.contains(UNREPAIRED));
+        warn_of_lacking_writes("this backup", unrepaired);
+        let mut missing = self.combined.missing();
+        missing.retain(|id| is_wanted(*id));
         if !missing.is_empty() {
             note(format_args!(
                 "warning: no file has partition {}, and this deletes nothing that an older backup has restored; \
@@ -249,7 +276,7 @@ impl Backup {
             ));
         }
         if let Some(Ok(Some(Loss { before, partitions, .. }))) =
-            self.directory.as_ref().map(|it| it.last_loss(last, |_, _| true))
+            self.directory.as_ref().map(|it| it.last_loss(last, |id, _| is_wanted(id)))
         {
             note(format_args!(
                 "warning: partition {} lost data before this backup. Unless that was restored in time, only the \

@@ -28,7 +28,7 @@ use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::import::writers::{Existing, Tally, TooLarge, Writers};
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::note;
-use evenkeel_admin::output::records::readable;
+use evenkeel_admin::output::records::quoted;
 use evenkeel_client::{Client, ClusterUuid, ListQuery};
 use evenkeel_cluster::restore_source::RestoreSource;
 use evenkeel_protocol::token_floor;
@@ -44,10 +44,14 @@ use crate::directory::digits;
 use crate::error::Error;
 use crate::feed::owners;
 use crate::format::listed;
+use crate::losses::Losses;
 use crate::mark;
 use crate::preflight::{Plan, started_topology};
 use crate::progress::Progress;
 use crate::selection::Only;
+
+/// Derives the client whose writes carry the fence and the locks of the job that a restore runs in.
+type Guard = dyn Fn(Client) -> Client + Send + Sync;
 
 /// A restore into a cluster.
 pub struct Restore {
@@ -67,7 +71,8 @@ pub struct Restore {
     pub prefix: Bytes,
     /// Only the keys of these partitions of the cluster; empty for all.
     pub partitions: BTreeSet<u32>,
-    /// How many partitions the cluster had when those were lost; `None` for as many as in the full backup.
+    /// How many partitions the cluster had when those were lost, or the files have; `None` for as many as in the full
+    /// backup.
     pub out_of: Option<u32>,
     /// What happens to records that the cluster has.
     pub existing: Existing,
@@ -79,6 +84,8 @@ pub struct Restore {
     pub as_if_empty: bool,
     /// Most writes in flight.
     pub in_flight: usize,
+    /// Derives the client that writes the records, from the one that does all else.
+    pub guard: Box<Guard>,
     pub output: Output,
 }
 
@@ -89,8 +96,10 @@ impl Restore {
         input.survivors = Survivors::open(&self.file, &self.survivors, &self.prefer, self.diff)?;
         let dry_run = self.dry_run || self.diff;
         if self.lost_writes {
+            let client = &connect(connection, self.in_flight).await?;
             let lost = LostWrites {
-                client: &connect(connection, self.in_flight).await?,
+                client,
+                writer: &(self.guard)(client.clone()),
                 partitions: &self.partitions,
                 // With any flag, it lists what the repair leaves without --overwrite.
                 existing: if self.diff { Existing::Keep } else { self.existing },
@@ -116,6 +125,7 @@ impl Restore {
             prefix: self.prefix,
             only: None,
             writers: self.in_flight,
+            guard: &*self.guard,
             tally: &tally,
         };
         if self.as_if_empty {
@@ -123,11 +133,14 @@ impl Restore {
             return if self.diff { Ok(()) } else { prepared.show_dry_run(self.output) };
         }
         let client = connect(connection, self.in_flight).await?;
-        restore.only = Only::of(self.partitions, &client).await?;
+        restore.only = Only::out_of(self.partitions, self.out_of, &client).await?;
         let mut prepared = Box::pin(restore.prepare(&client, input)).await?;
         if let Some(only) = &restore.only {
-            let had = self.out_of.map(|count| only.earlier_count(count)).transpose()?;
-            only.refuse_unnamed_children(had.unwrap_or(prepared.backup.last().header.partitions))?;
+            only.check_count(
+                self.out_of,
+                prepared.backup.last().header.partitions,
+                prepared.backup.combined.count,
+            )?;
         }
         if self.diff {
             let (differing, missing) = Box::pin(overwrite::compare(&client, &prepared, true)).await?;
@@ -146,6 +159,7 @@ impl Restore {
             return prepared.show_dry_run(self.output);
         }
         Box::pin(restore.write(&client, &prepared, typed)).await?;
+        prepared.backup.combined.explain_overruled(prepared.cluster_count);
         restore.show(&prepared, self.output)
     }
 }
@@ -172,6 +186,7 @@ struct Restorer<'a> {
     prefix: Bytes,
     only: Option<Only>,
     writers: usize,
+    guard: &'a Guard,
     tally: &'a Arc<Tally>,
 }
 
@@ -202,9 +217,9 @@ impl Restorer<'_> {
         input.choose_cluster(&digits(target), state)?;
         if let (Some(key), None) = (&record, &mark) {
             return Err(Error::Conflict(format!(
-                "the cluster has records, such as {:?}; with --overwrite those of the backup replace them where keys are the same, \
+                "the cluster has records, such as {}; with --overwrite those of the backup replace them where keys are the same, \
                      and others stay. With --keep-existing they all stay",
-                readable(key)
+                quoted(key)
             )));
         }
         if let (Files::Directory(directory), None) = (&input.files, &input.until) {
@@ -224,13 +239,13 @@ impl Restorer<'_> {
                     "the cluster has a part of another backup than this one, which is as of {}; nothing was written. \
                      Continue that restore with `{}`. For this backup, start with an empty cluster, or mix the two \
                      after `evenkeel restore --abandon`",
-                    backup.last().at(),
+                    backup.newest().at(),
                     mark.command()
                 )));
             }
             _ => {}
         }
-        let had = backup.last().partitions_at_end();
+        let had = backup.combined.count;
         if self.is_whole() && (1..had).contains(&count) {
             note(format_args!(
                 "note: the backup is of {had} partitions, and this cluster has {count}; `evenkeel cluster set-partitions {}` \
@@ -249,7 +264,11 @@ impl Restorer<'_> {
         let plan = plan.for_cluster(client, self.only.is_some()).await?;
         let mut prepared = self.select(backup, plan, until.is_some())?;
         prepared.closes = closes;
-        prepared.stays_awaited = is_awaited && prepared.backup.lacks_partitions();
+        prepared.cluster_count = count;
+        // A cluster's own partitions refuse applications by themselves.
+        let replaces_cluster = closes && self.is_whole() && !prepared.plan.is_own;
+        prepared.stays_awaited = is_awaited && prepared.backup.lacks_partitions()
+            || replaces_cluster && !prepared.backup.combined.unrestored().is_empty();
         prepared.plan.check_rights(client, prepared.records()).await?;
         if let Prepared { backup, plan: Plan { is_own: true, .. }, .. } = &prepared {
             if let Some(until) = until.filter(|until| *until > backup.last().at() && !is_continued) {
@@ -266,11 +285,32 @@ impl Restorer<'_> {
             }
             prepared.has_better = !matches!(closer, Ok(None));
         }
+        if self.prefix.is_empty() {
+            prepared.losses = Losses::read(client).await?;
+            prepared.refilled = Box::pin(self.refilled(client, &prepared)).await?;
+        }
         prepared.has_better |= prepared.plan.is_own && prepared.backup.is_incomplete();
         if !is_empty && overwrite::replaces(self.existing) {
             prepared.replaces = Some(Box::pin(overwrite::announce(client, &prepared)).await?);
         }
         Ok(prepared)
+    }
+
+    /// The lost partitions that will be exactly as in the best backup. One that has records
+    /// may keep outdated ones, which only `--lost-writes` finds.
+    async fn refilled(&self, client: &Client, prepared: &Prepared) -> Result<Losses, Error> {
+        let candidates = prepared.losses.filter(|id, recovery| {
+            !prepared.has_better
+                && self.only.as_ref().is_none_or(|only| !only.is_of_files && only.partitions.contains(&id))
+                && prepared.backup.combined.can_repair(id, prepared.cluster_count, recovery)
+        });
+        let mut exact = BTreeSet::new();
+        for id in candidates.partitions() {
+            if prepared.closes || self.record_in(client, id).await?.is_none() {
+                exact.insert(id);
+            }
+        }
+        Ok(candidates.filter(|id, _| exact.contains(&id)))
     }
 
     /// The files come first, since the cluster that is about to be replaced may not respond.
@@ -287,27 +327,32 @@ impl Restorer<'_> {
     /// The key of a record that the restore may meet.
     async fn some_record(&self, client: &Client) -> Result<Option<Bytes>, Error> {
         // 0 lists all partitions.
-        for partition_id in self.only.as_ref().map_or_else(|| [0].into(), |only| only.partitions.clone()) {
-            let query =
-                ListQuery { prefix: self.prefix.clone(), partition_id, page_size: 1, ..ListQuery::default() };
-            if let Some(record) = client.list(query).await?.records.into_iter().next() {
-                return Ok(Some(record.key));
+        let named = self.only.as_ref().filter(|only| !only.is_of_files);
+        for partition_id in named.map_or_else(|| [0].into(), |only| only.partitions.clone()) {
+            if let Some(key) = self.record_in(client, partition_id).await? {
+                return Ok(Some(key));
             }
         }
         Ok(None)
     }
 
+    async fn record_in(&self, client: &Client, partition_id: u32) -> Result<Option<Bytes>, Error> {
+        let query =
+            ListQuery { prefix: self.prefix.clone(), partition_id, page_size: 1, ..ListQuery::default() };
+        Ok(client.list(query).await?.records.into_iter().next().map(|record| record.key))
+    }
+
     /// The second pass. Says so if its result is unlikely to be what the operator wants.
     fn select(&self, backup: Backup, plan: Plan, has_until: bool) -> Result<Prepared, Error> {
-        backup.warn_if_incomplete();
+        backup.warn_if_incomplete(self.only.as_ref());
         let prepared = Prepared::select(backup, plan, self.prefix.clone(), self.only.clone())?;
         if prepared.latest.count() > 0 {
             return Ok(prepared);
         }
-        let (name, at) = (&prepared.backup.parts[0].name, prepared.backup.last().at());
+        let (name, at) = (prepared.backup.name(), prepared.backup.newest().at());
         let none = match self.only {
             Some(_) => "no such record was in these partitions".to_owned(),
-            None if !self.is_whole() => format!("no key began with {:?}", readable(&self.prefix)),
+            None if !self.is_whole() => format!("no key began with {}", quoted(&self.prefix)),
             None if has_until => "the cluster had no record".to_owned(),
             None => {
                 return Err(Error::Conflict(format!(
@@ -336,6 +381,8 @@ impl Restorer<'_> {
             closes: prepared.closes,
             ..typed
         };
+        let awaited = RestoreSource { is_awaited: true, ..RestoreSource::default() };
+        let is_awaited = prepared.stays_awaited && mark::set(client, &awaited).await?.is_some();
         let id =
             if self.is_whole() && !prepared.stays_awaited { mark::set(client, &source).await? } else { None };
         if let Err(error) = self.write_records(client, prepared).await {
@@ -370,19 +417,18 @@ impl Restorer<'_> {
         if written + updated == 0 && there > 0 && self.tally.first_left.get().is_none() {
             note(format_args!(
                 "the cluster already has all keys of the backup as of {}; for deleted or lost ones, give --until an earlier time",
-                prepared.backup.last().at()
+                prepared.backup.newest().at()
             ));
         }
-        if prepared.stays_awaited {
-            note(
-                "note: the cluster still refuses applications, because these files lack partitions; restore those with \
-                 --keep-existing if you have them, and then let applications in with `evenkeel restore --abandon`",
-            );
-        }
         match id {
-            Some(id) => mark::clear(client, id).await,
-            None => Ok(()),
+            Some(id) => mark::clear(client, id, &prepared.refilled).await?,
+            None => prepared.refilled.end(client).await?,
         }
+        prepared.losses.report(&prepared.refilled);
+        if is_awaited {
+            prepared.explain_awaited();
+        }
+        Ok(())
     }
 
     /// Prints what [`Self::write`] has done, and what it has left.
@@ -399,7 +445,7 @@ impl Restorer<'_> {
             || {
                 json!({
                     "written": written, "alreadyThere": there, "updated": updated, "differing": differing.count,
-                    "consistent": prepared.backup.is_consistent(), "at": prepared.backup.last().at(),
+                    "consistent": prepared.backup.is_consistent(), "at": prepared.backup.newest().at(),
                     "mayLack": prepared.backup.may_lack(),
                 })
             },
@@ -414,9 +460,9 @@ impl Restorer<'_> {
         let (count, existing, tally) = (self.writers, self.existing, Arc::clone(self.tally));
         let writers =
             Writers { count, existing, too_large: TooLarge::Fail, bar: progress.bar.clone(), tally };
-        writers.write(client, prepared.records()).await?;
+        writers.write(&(self.guard)(client.clone()), prepared.records()).await?;
         let mut lost = present::recovered_between(&before, &client.topology().await?.partitions);
-        lost.retain(|id| self.only.as_ref().is_none_or(|only| only.partitions.contains(id)));
+        lost.retain(|id| self.only.as_ref().is_none_or(|only| only.overlaps(*id, prepared.cluster_count)));
         if lost.is_empty() {
             return Ok(());
         }

@@ -22,6 +22,7 @@ use crate::format::{Header, Line, Summary, listed};
 use crate::latest::{ChangedKeys, Latest};
 use crate::part::{OnLine, Part, Unchecked, shown};
 use crate::precedence::{is_before_loss, latest, odd_part};
+use crate::selection::{flags_for, share_keys};
 use crate::source::refuse_segment;
 
 /// How many differing keys a refusal shows.
@@ -72,6 +73,11 @@ impl Survivors {
         Ok(Self { files, paths, preferred, lists_differences })
     }
 
+    /// The backup for 0, and otherwise a file of `--survivors`, as it was typed and quoted for a shell.
+    pub fn typed(&self, source: usize) -> String {
+        shell_command(self.paths.get(source).map(|path| path.as_os_str().as_encoded_bytes()))
+    }
+
     /// The first pass over these files.
     pub fn check(&mut self, on_line: OnLine<'_>) -> Result<Vec<Part>, Error> {
         let mut parts = Vec::new();
@@ -89,8 +95,8 @@ impl Survivors {
         let rules = sources.iter().map(|it| it.last().colocations()).max_by_key(|rules| rules.len());
         let rules = rules.unwrap_or_default().to_vec();
         let count = sources.iter().map(|it| it.last().partitions_at_end()).max().unwrap_or(1);
-        let mut combined =
-            Combined { sources, rules, count, taken: BTreeMap::new(), preferred: self.preferred.clone() };
+        let (taken, preferred, overruled) = (BTreeMap::new(), self.preferred.clone(), BTreeMap::new());
+        let mut combined = Combined { sources, rules, count, taken, preferred, overruled };
         if combined.sources.len() == 1 {
             return Ok(combined);
         }
@@ -101,19 +107,22 @@ impl Survivors {
             by_candidates.entry(latest(&states, partition)).or_default().insert(partition);
         }
         let mut taken = BTreeMap::<usize, BTreeSet<u32>>::new();
+        let mut overruled = BTreeMap::<usize, BTreeSet<u32>>::new();
         let mut disagreements = Vec::new();
         for (candidates, partitions) in by_candidates {
-            let Some((&first, rivals)) = candidates.split_first() else { continue };
             let preferred = self.preferred.iter().copied().find(|it| candidates.contains(it));
-            for &rival in rivals {
-                let pair = [first.min(rival), first.max(rival)];
+            let Some(chosen) = preferred.or(candidates.first().copied()) else { continue };
+            for rival in candidates.into_iter().filter(|it| *it != chosen) {
+                let pair = [chosen.min(rival), chosen.max(rival)];
                 let Some(found) = self.compare(&combined, pair, &partitions, changed)? else { continue };
-                match preferred {
-                    Some(_) => note(format_args!("warning: {found}")),
-                    None => disagreements.push((found, pair)),
+                if preferred.is_some() {
+                    note(format_args!("note: {found}"));
+                    overruled.entry(rival).or_default().extend(&partitions);
+                } else {
+                    disagreements.push((found, pair));
                 }
             }
-            taken.entry(preferred.unwrap_or(first)).or_default().extend(partitions);
+            taken.entry(chosen).or_default().extend(partitions);
         }
         if !disagreements.is_empty() {
             return Err(self.refusal(disagreements));
@@ -126,6 +135,7 @@ impl Survivors {
             ));
         }
         combined.taken = taken;
+        combined.overruled = overruled;
         Ok(combined)
     }
 
@@ -152,7 +162,9 @@ impl Survivors {
                 let Item { key, value, ttl_ms, .. } = record?;
                 match found.remembers(&key) {
                     true if self.lists_differences => list(&source.name, &key, &value, ttl_ms)?,
-                    true => examples.entry(key).or_default()[side] = Some(format!("{:?}", shortened(&value))),
+                    true => {
+                        examples.entry(key).or_default()[side] = Some(format!("\"{}\"", shortened(&value)))
+                    }
                     false => {}
                 }
             }
@@ -170,7 +182,7 @@ impl Survivors {
         text += &format!("\n  {} have different values", found.changed);
         for (key, values) in examples {
             let [one, other] = values.map(|value| value.unwrap_or_else(|| "missing".to_owned()));
-            text += &format!("\n  {:?} is {one} in {first}, and {other} in {second}", shortened(&key));
+            text += &format!("\n  \"{}\" is {one} in {first}, and {other} in {second}", shortened(&key));
         }
         Ok(Some(text))
     }
@@ -178,9 +190,7 @@ impl Survivors {
     fn refusal(&self, disagreements: Vec<(String, [usize; 2])>) -> Error {
         let (texts, pairs): (Vec<String>, Vec<[usize; 2]>) = disagreements.into_iter().unzip();
         let candidates: BTreeSet<usize> = pairs.into_iter().flatten().collect();
-        let way = |at: usize| {
-            format!("`--prefer {}`", shell_command([self.paths[at].as_os_str().as_encoded_bytes()]))
-        };
+        let way = |at: usize| format!("`--prefer {}`", self.typed(at));
         Error::Conflict(format!(
             "{}\nNothing was written. `{}` lists those keys. To take those partitions from one of the files, add {}",
             texts.join("\n"),
@@ -227,6 +237,8 @@ fn refuse_other_clusters(sources: &[Source]) -> Result<(), Error> {
 pub struct Source {
     /// What messages call it.
     pub name: String,
+    /// The words after `evenkeel restore` that select it, quoted for a shell.
+    pub arguments: String,
     /// At least one, and each continues the one before it.
     pub parts: Arc<[Part]>,
 }
@@ -248,13 +260,31 @@ pub struct Combined {
     pub sources: Vec<Source>,
     pub rules: Vec<Colocation>,
     /// The most partitions that any source has. Those of `taken` are out of so many.
-    count: u32,
+    pub count: u32,
     /// The partitions that each source gives. Empty if there is only one source.
     taken: BTreeMap<usize, BTreeSet<u32>>,
     preferred: Vec<usize>,
+    /// The partitions in which each source has other records than the one that was preferred to it.
+    overruled: BTreeMap<usize, BTreeSet<u32>>,
 }
 
 impl Combined {
+    /// Says how to add records of the sources that `--prefer` has overruled, to a cluster with so many partitions. Only
+    /// the disputed partitions are selected, because those sources are known to be earlier in the others.
+    pub fn explain_overruled(&self, cluster_count: u32) {
+        for (at, partitions) in &self.overruled {
+            let source = &self.sources[*at];
+            let flags = flags_for(partitions, source.last().header.partitions, self.count, cluster_count);
+            note(format_args!(
+                "note: {} may have later records of partition {}. `evenkeel restore {} {flags} --diff` lists them. To take \
+                 some, give --prefix with --overwrite or --keep-existing in place of --diff",
+                source.name,
+                listed(partitions),
+                source.arguments
+            ));
+        }
+    }
+
     /// The sources that give any partition.
     pub fn used(&self) -> impl Iterator<Item = &Source> {
         let is_used = |(at, _): &(usize, &Source)| self.taken.is_empty() || self.taken.contains_key(at);
@@ -274,6 +304,35 @@ impl Combined {
         let mut missing = finest.map(Header::missing).unwrap_or_default();
         missing.retain(|id| headers().all(|header| !header.has(*id)));
         missing
+    }
+
+    /// The partitions that every source has only as its cluster refused to serve them.
+    pub fn unrestored(&self) -> BTreeSet<u32> {
+        let is_unrestored = |id: &u32| {
+            let mut having = self.sources.iter().map(Source::last).filter(|it| it.header.has(*id)).peekable();
+            having.peek().is_some() && having.all(|it| it.is_unrestored(*id))
+        };
+        let named = self
+            .sources
+            .iter()
+            .any(|it| it.last().ending.as_ref().is_some_and(|it| !it.unrestored.is_empty()));
+        (1..=self.count).take_while(|_| named).filter(is_unrestored).collect()
+    }
+
+    /// Whether the files can repair this recovery of one of a cluster's `count` partitions: they have all its keys, from
+    /// before that recovery, and do not say that they may lack writes.
+    pub fn can_repair(&self, partition: u32, count: u32, recovery_id: u64) -> bool {
+        let is_later = |file: &Summary| {
+            file.ending.iter().flat_map(|it| it.recoveries_of(partition)).any(|it| it.id == recovery_id)
+        };
+        let mut ours = (1..=self.count).filter(|id| share_keys((*id, self.count), (partition, count)));
+        ours.all(|id| self.giver(id).is_some_and(|file| !file.may_lack_in(id) && !is_later(file)))
+    }
+
+    /// The end of the source that gives this partition.
+    fn giver(&self, partition: u32) -> Option<&Summary> {
+        let taken = self.taken.iter().find(|(_, ids)| ids.contains(&partition));
+        Some(self.sources[taken.map_or(0, |(at, _)| *at)].last()).filter(|file| file.header.has(partition))
     }
 
     /// Begins another pass.

@@ -11,6 +11,7 @@ use evenkeel_admin::import::writers::{Existing, IN_FLIGHT_MAX};
 use evenkeel_admin::output::format::Output;
 use evenkeel_backup::{Restore, abandon_restore, parse_cluster};
 
+use crate::commands::records::fence::FenceArgs;
 use crate::commands::records::keys::KeyEncodingArgs;
 use crate::exit_codes::Exit;
 use crate::partition_range::partitions;
@@ -44,7 +45,8 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "N", value_delimiter = ',', value_parser = partitions)]
     partition: Vec<RangeInclusive<u32>>,
     /// With --partition, how many partitions the cluster had when the records were lost; those that were split from
-    /// the named ones since must be named too [default: as in the full backup]
+    /// the named ones since must be named too. With the count of a backup of another cluster, they are that
+    /// backup's partitions [default: as in the full backup]
     #[arg(long, value_name = "COUNT", requires = "partition")]
     out_of: Option<u32>,
     /// After the loss of a majority or of a partition: apply only the writes and deletes that the backup or the saved disk
@@ -58,8 +60,8 @@ pub struct RestoreArgs {
     /// Where nothing shows which file is the latest, take this one: the backup, or one of --survivors; may be repeated
     #[arg(long, value_name = "FILE", requires = "survivors")]
     prefer: Vec<PathBuf>,
-    /// Change nothing, and print as JSON Lines the records that have other values in the cluster, or in which the files
-    /// disagree
+    /// Change nothing, and print as JSON Lines the records that are missing or have other values in the cluster, or in
+    /// which the files disagree
     #[arg(long, conflicts_with = "abandon")]
     diff: bool,
     /// Check the file, the cluster and the caller's rights, and change nothing
@@ -68,9 +70,9 @@ pub struct RestoreArgs {
     /// With --dry-run, check for the empty cluster that will replace this one, with the same tokens
     #[arg(long, requires = "dry_run", conflicts_with = "partition")]
     as_if_empty: bool,
-    /// Give up an awaited or interrupted restore, or the writes that a recovery has lost: the records stay, and the
-    /// cluster serves them and grants shards and locks again
-    #[arg(long, conflicts_with_all = ["file", "until", "prefix", "partition", "dry_run"])]
+    /// Give up an awaited or interrupted restore, or the lost writes of the partitions in --partition: the records stay,
+    /// and the cluster serves them again
+    #[arg(long, conflicts_with_all = ["file", "until", "prefix", "out_of", "dry_run"])]
     abandon: bool,
     /// Most writes in flight; they never exceed 4 MiB together
     #[arg(long, default_value_t = IN_FLIGHT_MAX, value_parser = clap::value_parser!(u16).range(1..=i64::from(IN_FLIGHT_MAX)))]
@@ -81,10 +83,15 @@ pub struct RestoreArgs {
 }
 
 pub async fn run(args: RestoreArgs, connection: &Connection) -> Result<(), Failure> {
+    let job = FenceArgs::of_job()?;
+    if !args.diff && !args.as_if_empty {
+        job.check(connection).await?;
+    }
+    let partitions = args.partition.into_iter().flatten().collect();
     let file = match args.file {
         Some(file) => file,
         None if args.abandon => {
-            return abandon_restore(&connection.client().await?, args.output)
+            return abandon_restore(&connection.client().await?, partitions, args.output)
                 .await
                 .map_err(Exit::into_failure);
         }
@@ -105,7 +112,7 @@ pub async fn run(args: RestoreArgs, connection: &Connection) -> Result<(), Failu
         lost_writes: args.lost_writes,
         cluster: args.cluster,
         prefix,
-        partitions: args.partition.into_iter().flatten().collect(),
+        partitions,
         out_of: args.out_of,
         existing: match (args.overwrite, args.keep_existing) {
             (true, _) => Existing::ReplaceUnlessLocked,
@@ -115,6 +122,7 @@ pub async fn run(args: RestoreArgs, connection: &Connection) -> Result<(), Failu
         dry_run: args.dry_run,
         as_if_empty: args.as_if_empty,
         in_flight: usize::from(args.in_flight),
+        guard: Box::new(move |client| job.on(client)),
         output: args.output,
     };
     restore.run(connection).await.map_err(Exit::into_failure)
