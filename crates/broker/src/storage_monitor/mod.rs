@@ -6,7 +6,7 @@ mod sync_times;
 use std::time::Duration;
 
 use evenkeel_protocol::internal::v1 as pb;
-use evenkeel_raft_storage::{Backlog, StateStore, Wal};
+use evenkeel_raft_storage::{Backlog, SLOW_SYNC, StateStore, Wal};
 use futures::FutureExt;
 
 use self::apply_lag::ApplyLag;
@@ -78,6 +78,10 @@ impl StorageMonitor {
     fn sample(&self, history: &mut History, backlog: Backlog) -> pb::Vitals {
         let History { syncs, applies, throttles, lags, throttled_total } = history;
         syncs.record(self.wal.take_syncs());
+        // Without writes, nothing else would show that the disk has recovered.
+        if syncs.typical() > SLOW_SYNC {
+            self.wal.probe_disk();
+        }
         let throttled = self.flow.sample(backlog, syncs.reported());
         match throttles.record(throttled > INTERVAL / 4, THROTTLING_SECONDS) {
             Some(true) => {

@@ -127,6 +127,18 @@ impl Wal {
         std::mem::take(&mut self.handle.wal.syncs.lock())
     }
 
+    /// Starts a small write and its sync, so that [`Wal::take_syncs`] measures a disk that is otherwise idle. It does not
+    /// wait, and calls that the committer has not got to share one write.
+    pub fn probe_disk(&self) {
+        let wal = &self.handle.wal;
+        let mut core = wal.core.lock();
+        if core.check_usable().is_ok() {
+            core.repeat_committed();
+        }
+        drop(core);
+        wal.wake_committer();
+    }
+
     /// Bytes of all segments.
     pub fn disk_bytes(&self) -> u64 {
         self.handle.wal.core.lock().segments.values().map(|segment| segment.bytes).sum()

@@ -307,6 +307,15 @@ impl WalCore {
         }
     }
 
+    /// Queues one group's committed position again. That changes nothing, but makes a batch due.
+    pub fn repeat_committed(&mut self) {
+        let known = self.groups.iter().find_map(|(group, index)| Some((*group, index.committed?)));
+        if let Some((group, committed)) = known {
+            self.save_committed(group, Some(committed));
+            self.flush_wanted = true;
+        }
+    }
+
     fn queue_committed(&mut self, group: GroupId) {
         let Some(index) = self.groups.get_mut(&group) else { return };
         if std::mem::take(&mut index.committed_unwritten) {

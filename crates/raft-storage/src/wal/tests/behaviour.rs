@@ -329,6 +329,30 @@ async fn committer_can_run_as_a_task() {
 }
 
 #[tokio::test]
+async fn a_probe_syncs_once_and_changes_nothing() {
+    let disk = FaultyDisk::new();
+    let log = open(&disk, options());
+    log.group(0).save_committed(None).await.unwrap();
+    append(&mut log.group(1), entries(1, 0..3, b"x")).await;
+    log.group(1).save_committed(Some(log_id(1, 1, 2))).await.unwrap();
+    log.close().await.unwrap();
+
+    let log = open(&disk, WalOptions { driver: CommitterDriver::Task, ..options() });
+    let (before, batch) = (views(&log).await, log.durable_batch());
+    log.probe_disk();
+    log.probe_disk();
+    let synced = async {
+        while log.durable_batch() == batch {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(std::time::Duration::from_secs(60), synced).await.unwrap();
+    log.close().await.unwrap();
+    assert_eq!(log.take_syncs().count, 1);
+    assert_eq!(views(&open(&disk, options())).await, before);
+}
+
+#[tokio::test]
 async fn closing_makes_committed_positions_durable() {
     let disk = FaultyDisk::new();
     let log = open(&disk, options());
