@@ -197,7 +197,7 @@ pub struct Run {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub note: Option<String>,
-    /// While the run waits for brokers that are catching up: for which, and how long at most. Absent otherwise.
+    /// While the run waits for brokers to respond or catch up: for which, and how long at most. Absent otherwise.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub waiting: Option<String>,

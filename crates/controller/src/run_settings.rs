@@ -14,7 +14,7 @@ use crate::planner::{LOAD_TOLERANCE_PERCENT, PlanRequest, Policy};
 pub struct RunLimits {
     /// The most bytes by which a target may lag when its transfer begins.
     pub replication_lag_bytes_max: u64,
-    /// How long a target may take to catch up.
+    /// How long a target may take to catch up, or to recover from a stall.
     pub replication_timeout: Duration,
     /// How many times a transfer is attempted.
     pub transfer_attempts_max: u32,

@@ -119,7 +119,8 @@ impl Evaluator<'_> {
         let first = targets.remove(0);
         // A broker that the request names stays desired. Otherwise any target will do for leaving an ineligible
         // broker, and in all other cases the best one is desired.
-        let desired = constraints.named.unwrap_or(if constraints.must_leave { first } else { node(to) });
+        let any_will_do = constraints.must_leave || has_bug!(PenaltyOutlastsFault);
+        let desired = constraints.named.unwrap_or(if any_will_do { first } else { node(to) });
         (Decision::Move { from: node(from), to: first, alternatives: targets }, Some(desired), reason)
     }
 

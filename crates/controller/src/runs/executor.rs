@@ -3,7 +3,7 @@
 //! Some partitions are deferred until the others are done: those that the plan had to leave open, and those
 //! whose step is stale by its turn. The usual cause is a broker that has just died or returned. The executor
 //! plans them again until the obstacle is gone or has proved lasting, and waits for an election as long as
-//! the run allows. Last come the partitions whose target was still catching up: see [`catch_up`].
+//! the run allows. Last come the partitions whose target failed or was still catching up: see [`catch_up`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,10 +25,12 @@ use super::step_runner::StepRunner;
 use super::store::RunStore;
 use crate::cluster::Cluster;
 use crate::jobs::{Journal, OwnershipLost};
+use crate::leader_poll::{Poll, poll_leaders};
+use crate::leader_reports::cluster_view;
 use crate::metric_definitions;
 use crate::planner::Reason;
 use crate::runs::catch_up;
-use crate::runs::catch_up::Wait;
+use crate::runs::catch_up::{Next, Wait};
 use crate::steps::outcome::Outcome;
 use crate::steps::planned::PlannedPartition;
 use crate::steps::{Context, Sent, TOPOLOGY_TIMEOUT, TransferLeader};
@@ -40,8 +42,8 @@ const JOURNALLED_AHEAD: usize = 16;
 /// How often deferred partitions are planned again.
 const REPLAN_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Brokers report their lag this often.
-const LAG_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How often awaited targets are probed. Brokers report their lag as often.
+const TARGET_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Executes a run that this gateway owns.
 pub(super) struct Executor<'a> {
@@ -178,30 +180,47 @@ impl<'a> Executor<'a> {
 
     async fn run_postponed(&self) {
         let cx = &self.steps.cx;
-        let postponed = self.postponed.lock().clone();
-        let mut waits: BTreeMap<NodeId, Wait> =
-            postponed.values().map(|(node, _)| (*node, Wait::new(Instant::now()))).collect();
+        let mut waits: BTreeMap<NodeId, (Wait, BTreeSet<PartitionId>)> = BTreeMap::new();
+        for (partition, (node, _)) in &*self.postponed.lock() {
+            let begin = || (Wait::new(&cx.settings, Instant::now()), BTreeSet::new());
+            waits.entry(*node).or_insert_with(begin).1.insert(*partition);
+        }
         let (runs, mut shown) = (RunStore::new(SystemStore::new(Arc::clone(&cx.cluster))), None);
         while !waits.is_empty() && !self.stopping.is_cancelled() {
-            let waiting = catch_up::describe(waits.keys().copied().collect());
+            let waiting = catch_up::describe(waits.keys().copied().collect(), &cx.settings);
             if waiting != shown && runs.set_waiting(self.run.head.id, waiting.clone()).await.is_ok() {
                 tracing::info!(run = self.run.head.id, waiting, "rebalance waits");
                 shown = waiting;
             }
-            self.journal.cancelled.run_until_cancelled(sleep(LAG_POLL_INTERVAL)).await;
+            // The pause comes first: a disk that has only just stalled still passes a probe.
+            let probe = async {
+                sleep(TARGET_POLL_INTERVAL).await;
+                poll_leaders(&*cx.cluster, Poll::LeadersWithProbes).await
+            };
+            let reports = tokio::select! {
+                biased;
+                () = self.stopping.cancelled() => return,
+                reports = self.journal.cancelled.run_until_cancelled(probe) => reports.unwrap_or_default(),
+            };
             let topology = cx.cluster.view();
+            let probed = cluster_view(&topology, &reports);
             let is_halted = self.steps.halt().is_some();
-            let mut due = BTreeSet::new();
-            waits.retain(|node, wait| {
-                let is_over = is_halted || wait.is_over(catch_up::lag_of(&topology, *node), Instant::now());
-                due.extend(
-                    postponed
-                        .iter()
-                        .filter(|(_, (awaited, _))| is_over && awaited == node)
-                        .map(|(id, _)| *id),
-                );
-                !is_over
+            let (mut due, mut given_up) = (BTreeSet::new(), BTreeSet::new());
+            waits.retain(|node, (wait, partitions)| {
+                let obstacle = catch_up::obstacle(&topology, &probed, *node, partitions);
+                match if is_halted { Next::Retry } else { wait.next(obstacle, Instant::now()) } {
+                    Next::Wait => return true,
+                    Next::Retry => due.append(partitions),
+                    Next::GiveUp => given_up.append(partitions),
+                }
+                false
             });
+            for partition in given_up {
+                let first = self.postponed.lock().remove(&partition);
+                if let Some((_, outcome)) = first {
+                    self.record(partition, outcome).await;
+                }
+            }
             if !due.is_empty() {
                 let mut replanned = cx.replan(due).await;
                 replanned.iter_mut().filter(|_| is_halted).for_each(|planned| planned.result = None);
@@ -231,11 +250,16 @@ impl<'a> Executor<'a> {
         iter(partitions).for_each_concurrent(window, |planned| self.run_and_record(planned)).await;
     }
 
-    /// Journal errors are ignored here: losing the run drops the whole executor.
     async fn run_and_record(&self, planned: PlannedPartition) {
         let partition = planned.partition;
         let Ok(Some(outcome)) = self.run_one(planned).await else { return };
-        let Some(outcome) = self.unless_postponed(partition, outcome) else { return };
+        if let Some(outcome) = self.unless_postponed(partition, outcome) {
+            self.record(partition, outcome).await;
+        }
+    }
+
+    /// Journal errors are ignored here: losing the run drops the whole executor.
+    async fn record(&self, partition: PartitionId, outcome: Outcome) {
         report(self.run.head.id, partition, &outcome);
         self.progress.lock().end_step(self.run.head.id, partition, Instant::now());
         let earlier = self.outcomes.lock().insert(partition, outcome.clone());

@@ -396,8 +396,9 @@ async fn retries_end_at_the_freeze_limit() {
     harness.cluster.set_leader(2, Some(0));
     harness.until_leader(2, Some(0)).await;
     let mut asked = 0;
+    // The second is a failure of the target, which gets another turn. Nobody writes then.
     for (failure, times, gap_ms) in
-        [(StepDown::PauseFailed, 2, 90.0), (StepDown::TimeoutNowExhausted, 3, 270.0)]
+        [(StepDown::PauseFailed, 2, 90.0), (StepDown::TimeoutNowExhausted, 6, 540.0)]
     {
         harness.cluster.refuse_step_downs(2, Some(failure));
         let run = start(&harness, "{}").await;

@@ -35,6 +35,7 @@ mod run_limits;
 mod run_ownership;
 mod run_requests;
 mod shared_watches;
+mod stalled_targets;
 mod streaming;
 mod tokens;
 mod topology_watching;
