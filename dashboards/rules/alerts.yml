@@ -92,7 +92,7 @@ groups:
           summary: "{{ $value }} partitions are unbalanced."
           description: >-
             For 15 minutes, {{ $value }} partitions have not been led as `rebalance.policy` wants, so some brokers carry
-            more load. Leaders move back only in a manual or automatic rebalance.
+            more load. Leaders move back only in a rebalance, and `evenkeel health` names what is in its way.
           runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelLeadersUnbalanced.md
 
       - alert: EvenkeelRebalanceStuck

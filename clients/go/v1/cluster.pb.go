@@ -884,8 +884,8 @@ type Partition struct {
 	PartitionId uint32                 `protobuf:"varint,1,opt,name=partition_id,json=partitionId,proto3" json:"partition_id,omitempty"`
 	// Absent while the partition has no leader.
 	Leader *uint64 `protobuf:"varint,2,opt,name=leader,proto3,oneof" json:"leader,omitempty"`
-	// The broker with the highest priority among the partition's replicas, leaving out brokers that are drained
-	// or whose state is damaged. Absent if no single one has the highest.
+	// The broker with the highest priority among the partition's replicas, leaving out brokers that are drained.
+	// Absent if no single one has the highest.
 	Primary *uint64 `protobuf:"varint,3,opt,name=primary,proto3,oneof" json:"primary,omitempty"`
 	Term    uint64  `protobuf:"varint,4,opt,name=term,proto3" json:"term,omitempty"`
 	// See LeaderChanged.epoch.

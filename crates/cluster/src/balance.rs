@@ -1,6 +1,7 @@
 //! The one meaning of "balanced": every partition has a leader, and the policy in effect would move none.
 //!
-//! Lag is no part of it. A leader that cannot move yet, because its target lags, is unbalanced all the same.
+//! Only an operator changes what the policy wants, as by a drain. A leader that cannot move yet, because its target is down,
+//! lags or has a bad disk, is unbalanced all the same.
 
 use std::collections::BTreeMap;
 

@@ -4,8 +4,8 @@ use evenkeel_cluster::topology::Topology;
 use evenkeel_cluster::{Balance, BalanceRules};
 use evenkeel_protocol::NodeId;
 
-use crate::leader_reports::{LeaderReports, cluster_view};
-use crate::planner::{LOAD_TOLERANCE_PERCENT, PlanRequest, Policy, plan};
+use crate::leader_reports::{LeaderReports, cluster_view, is_leaving};
+use crate::planner::{Ineligible, LOAD_TOLERANCE_PERCENT, PlanRequest, Policy, plan};
 
 /// Why a rebalance cannot start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -62,7 +62,7 @@ pub(crate) fn policy_in_effect(topology: &Topology) -> Policy {
     }
 }
 
-/// What the policy in effect would move once every replica on a running broker has caught up.
+/// What the policy in effect would move if no broker had a fault, and every replica had caught up.
 ///
 /// Any policy but `primary` takes a plan, so do not call this where a request for a record would wait.
 #[must_use]
@@ -72,8 +72,13 @@ pub fn judge(topology: &Topology) -> Balance {
         return topology.balance_by_priority();
     }
     let mut view = cluster_view(topology, &LeaderReports::default());
+    for broker in &mut view.brokers {
+        let is_excused = is_leaving(topology, broker.node)
+            || topology.broker(broker.node).is_some_and(|broker| broker.drained);
+        (broker.healthy, broker.ineligible) = (true, is_excused.then_some(Ineligible::Drained));
+    }
     for replica in view.partitions.iter_mut().flat_map(|partition| &mut partition.replicas) {
-        (replica.lag_entries, replica.lag_bytes) = (Some(0), Some(0));
+        (replica.reachable, replica.lag_entries, replica.lag_bytes) = (true, Some(0), Some(0));
     }
     let load_tolerance_percent = topology.rules.load_tolerance_percent.unwrap_or(LOAD_TOLERANCE_PERCENT);
     let planned = plan(&view, &PlanRequest { policy, load_tolerance_percent, ..PlanRequest::default() });

@@ -121,7 +121,7 @@ impl Model {
 
     /// Tries every assignment of leaders.
     fn has_even_counts(&self) -> bool {
-        let may_lead = |node: &&u64| ![self.down, self.drained].contains(&Some(**node));
+        let may_lead = |node: &&u64| self.drained != Some(**node);
         let mut assignments = vec![Vec::new()];
         for partition in &self.partitions {
             let extended = |leaders: Vec<u64>| {

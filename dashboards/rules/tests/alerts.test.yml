@@ -322,7 +322,7 @@ tests:
               summary: 2 partitions are unbalanced.
               description: >-
                 For 15 minutes, 2 partitions have not been led as `rebalance.policy` wants, so some brokers carry more
-                load. Leaders move back only in a manual or automatic rebalance.
+                load. Leaders move back only in a rebalance, and `evenkeel health` names what is in its way.
               runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelLeadersUnbalanced.md
 
   # ---- quorum

@@ -41,6 +41,8 @@ pub struct Brokers {
     pub down: BTreeSet<NodeId>,
     /// Those that an operator has drained.
     pub drained: BTreeSet<NodeId>,
+    /// Those that give their leaders away because their disks are slow. They still replicate and vote.
+    pub slow: BTreeSet<NodeId>,
     /// For each group, the broker with the newest old copy, if that is ahead of all intact replicas. Such a replica
     /// is inactive, but not empty.
     pub old_copies: BTreeMap<PartitionId, NodeId>,
@@ -76,6 +78,8 @@ pub enum Action {
     RepairDamage,
     /// Follow the runbook for a disk that hangs.
     RepairDisk,
+    /// Follow the runbook for a slow disk.
+    RepairSlowDisk,
     /// Free space on its disk.
     FreeSpace,
     /// Let it lead again.
@@ -293,6 +297,7 @@ impl Advice {
         // Least effort first. A drain is somebody's decision, so undoing one comes after starting a broker.
         let effort = |node: &NodeId| {
             let state = match (action_for(group, *node), group.is_active(*node)) {
+                _ if brokers.slow.contains(node) => 3,
                 (None, true) => 0,
                 (Some(Action::AwaitCatchUp), _) => 1,
                 (Some(Action::Start | Action::StartAgain), _) => 2,
@@ -305,6 +310,9 @@ impl Advice {
             return;
         };
         self.bring_back(group, brokers, best);
+        if brokers.slow.contains(&best) {
+            self.add(Action::RepairSlowDisk, best);
+        }
         if brokers.drained.contains(&best) {
             self.add(Action::Undrain, best);
         }

@@ -80,6 +80,9 @@ fn step(action: Action, nodes: &BTreeSet<NodeId>) -> String {
         Action::RepairDisk => {
             format!("repair the disk of broker {all} as docs/runbooks/EvenkeelDiskHangs.md describes")
         }
+        Action::RepairSlowDisk => {
+            format!("repair the slow disk of broker {all} as docs/runbooks/EvenkeelSlowFsync.md describes")
+        }
         Action::FreeSpace => format!("free space on broker {all}"),
         Action::Undrain => {
             let commands: Vec<String> =

@@ -96,7 +96,7 @@ fn leader_warnings(topology: &TopologyResponse, balance: Option<&Balance>, inten
             format!("`evenkeel undrain {node}` lets it lead again"),
         )
     });
-    paused.into_iter().chain(unbalanced).chain(drained).chain(imbalance::slow_brokers(intent)).collect()
+    paused.into_iter().chain(unbalanced).chain(drained).collect()
 }
 
 /// Partitions that cannot be read or written, and a system group that cannot decide.

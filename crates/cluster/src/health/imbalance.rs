@@ -12,7 +12,6 @@ use evenkeel_protocol::{NodeId, PartitionId};
 use super::intent::Intent;
 use super::queries::{all_led, replica_of, spread, takes_no_writes};
 use crate::advice::{Action, Advice, Goal, Situation};
-use crate::words::listed;
 use crate::{Balance, LagVerdict, judge_lag};
 
 /// The warning about the leaders that the policy would move, if there are any.
@@ -38,17 +37,6 @@ pub(super) fn finding(topology: &TopologyResponse, balance: &Balance, intent: &I
     Some(Finding::warning(FindingKind::Unbalanced, what, remedy(topology, balance, intent)))
 }
 
-/// The warning about brokers that have drained themselves. No rebalance gives them a leader, so it advises none yet.
-pub(super) fn slow_brokers(intent: &Intent) -> Option<Finding> {
-    (!intent.slow.is_empty()).then(|| {
-        Finding::warning(
-            FindingKind::Maintenance,
-            format!("broker {} may not lead while its disk is slow", listed(&intent.slow)),
-            "the first rebalance after the disk has recovered brings its leaders back",
-        )
-    })
-}
-
 fn remedy(topology: &TopologyResponse, balance: &Balance, intent: &Intent) -> String {
     if let Some(id) = intent.running {
         return format!("rebalance {id} is running, see `evenkeel rebalance status --watch`");
@@ -70,6 +58,8 @@ fn remedy(topology: &TopologyResponse, balance: &Balance, intent: &Intent) -> St
     };
     match preparation(topology, balance, intent, &situation) {
         first if first.is_empty() => run,
+        // A rebalance would seem to be the remedy, since the cluster is healthy. It is advised once the disk keeps up.
+        first if first.actions.contains_key(&Action::RepairSlowDisk) => first.to_string(),
         first => format!("{first}, then {run}"),
     }
 }
@@ -82,10 +72,20 @@ fn preparation(
     situation: &Situation,
 ) -> Advice {
     let candidates = candidates(topology, balance);
-    let nodes: BTreeSet<NodeId> = candidates.iter().map(|(_, broker)| NodeId(broker.node_id)).collect();
+    // A broker without replicas counts too when a policy computes the even share.
+    let brokers = candidates.iter().map(|(_, broker)| *broker).chain(sharing(topology, balance));
+    let nodes: BTreeSet<NodeId> = brokers.map(|broker| NodeId(broker.node_id)).collect();
     let ids: BTreeSet<PartitionId> = candidates.iter().map(|(id, _)| *id).collect();
+    // A slow broker takes no partition, and a run would take away those that it should keep.
+    let keeps = |node: &NodeId| {
+        let stays = |id: u32| !balance.moves.contains_key(&PartitionId(id));
+        topology.partitions.iter().any(|of| of.leader == Some(node.0) && stays(of.partition_id))
+    };
+    let slow: BTreeSet<NodeId> =
+        intent.slow.iter().copied().filter(|node| nodes.contains(node) || keeps(node)).collect();
     let mut advice =
         situation.advice_for(|group| ids.contains(&group.id), Goal::Recovery(&Vec::from_iter(nodes)));
+    advice.actions.extend((!slow.is_empty()).then_some((Action::RepairSlowDisk, slow)));
     // The situation judges lag by the default limit, and knows no links between brokers.
     for (id, broker) in candidates {
         let node = NodeId(broker.node_id);
@@ -105,10 +105,14 @@ fn preparation(
 fn candidates<'a>(topology: &'a TopologyResponse, balance: &Balance) -> Vec<(PartitionId, &'a Broker)> {
     let broker = |node: &NodeId| topology.brokers.iter().find(|broker| broker.node_id == node.0);
     let targets = balance.moves.iter().filter_map(|(id, node)| Some((*id, broker(node)?)));
-    let may_lead = |broker: &&Broker| broker.reachable && !broker.drained && !broker.state_damaged;
-    let others = topology.brokers.iter().filter(|_| balance.rules.policy != Policy::Primary).filter(may_lead);
     let replicas_of = |broker: &'a Broker| {
         broker.replicas.iter().map(move |replica| (PartitionId(replica.partition_id), broker))
     };
-    targets.chain(others.flat_map(replicas_of)).collect()
+    targets.chain(sharing(topology, balance).flat_map(replicas_of)).collect()
+}
+
+/// The brokers among which the policy evens out. The policy `primary` has none.
+fn sharing<'a>(topology: &'a TopologyResponse, balance: &Balance) -> impl Iterator<Item = &'a Broker> {
+    let evens_out = balance.rules.policy != Policy::Primary;
+    topology.brokers.iter().filter(move |broker| evens_out && !broker.drained)
 }

@@ -42,6 +42,7 @@ impl Intent {
         situation.brokers.old_copies.clone_from(&self.old_copies);
         situation.brokers.undetermined.clone_from(&self.undetermined);
         situation.brokers.keyless.clone_from(&self.keyless);
+        situation.brokers.slow.clone_from(&self.slow);
         situation.brokers.in_kubernetes = self.in_kubernetes;
         situation
     }

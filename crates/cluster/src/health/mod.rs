@@ -85,12 +85,7 @@ fn judge_instant(
         undetermined: topology.undetermined().collect(),
         keyless: splits::keyless(topology),
         cut_off: links::cut_off(topology).collect(),
-        slow: topology
-            .brokers
-            .iter()
-            .filter(|broker| broker.reachable && broker.vitals.storage_lags)
-            .map(|broker| broker.node)
-            .collect(),
+        slow: topology.slow_brokers(),
         in_kubernetes: gateway.in_kubernetes,
         ..operations.intent.clone()
     };

@@ -62,7 +62,6 @@ pub(super) fn summarize_with(
         let all = listed(&drained);
         parts.push(format!("drained: broker {all}; `evenkeel undrain {first}` lets it lead again"));
     }
-    parts.extend(imbalance::slow_brokers(intent).map(with_remedy));
     if intent.paused && !parts.iter().any(|part| part.contains("`evenkeel resume`")) {
         parts.push("ownership is paused; `evenkeel resume` allows rebalances again".to_owned());
     }
@@ -277,20 +276,14 @@ mod tests {
 
     #[test]
     fn damaged_broker_is_not_simply_restarted() {
-        // The gateway names the next best as primary.
         let mut damaged = topology(&[Some(0), Some(2), Some(2)]);
-        damaged.partitions[1].primary = Some(2);
         damaged.brokers[1].state_damaged = true;
         let damage = format!("damage in the state database of broker 1: {DAMAGED_REMEDY}; ");
-        assert_eq!(summary(&damaged), format!("{damage}balanced: 1/0/2 leaders per broker"));
+        let advice = "1 of 3 leaders are not the preferred ones: repair broker 1 as \
+                      docs/runbooks/EvenkeelStateDamaged.md describes, then run `evenkeel rebalance`";
+        assert_eq!(summary(&damaged), format!("{damage}{advice}"));
         damaged.brokers[1].reachable = false;
-        assert_eq!(
-            summary(&damaged),
-            format!("{damage}unreachable: broker 1; balanced: 1/0/2 leaders per broker")
-        );
-        (damaged.partitions[1].leader, damaged.brokers[1].reachable) = (Some(1), true);
-        let expected = "1 of 3 leaders are not the preferred ones: run `evenkeel rebalance`";
-        assert_eq!(summary(&damaged), format!("{damage}{expected}"), "what it still leads can leave");
+        assert_eq!(summary(&damaged), format!("{damage}unreachable: broker 1; {advice}"));
     }
 
     #[test]

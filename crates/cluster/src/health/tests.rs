@@ -64,11 +64,17 @@ fn assert_found(kind: FindingKind, state: State, fault: Fault) {
 }
 
 #[test]
-fn a_broker_that_has_drained_itself_shows_as_a_drain_does() {
-    let slow = judged(|topology, _| topology.brokers[1].vitals.storage_lags = true);
-    let drained = judged(|topology, _| topology.brokers[1].drained = true);
-    assert_eq!([&slow, &drained].map(severity), [1, 1]);
-    assert!(slow.verdict.contains("broker 1 may not lead while its disk is slow"), "{}", slow.verdict);
+fn a_slow_preferred_leader_is_unbalanced_and_the_advice_names_its_disk() {
+    let slow = judged(|topology, _| {
+        topology.brokers[1].vitals.storage_lags = true;
+        topology.partitions[0].preferred_leader = Some(NodeId(1));
+    });
+    assert_eq!((slow.healthy, slow.balanced, severity(&slow)), (true, false, 2));
+    assert_eq!(
+        slow.verdict,
+        "1 of 1 leaders are not the preferred ones: repair the slow disk of broker 1 as \
+         docs/runbooks/EvenkeelSlowFsync.md describes"
+    );
     assert!(slow.findings().all(|finding| !finding.fix.contains("`evenkeel")), "no command helps: {slow:?}");
 }
 

@@ -115,14 +115,8 @@ impl BrokerState {
         self.status.as_ref().is_some_and(|status| status.head.drained)
     }
 
-    fn is_drained(&self) -> bool {
+    pub(super) fn is_drained(&self) -> bool {
         self.desired_drained.unwrap_or_else(|| self.reports_drained())
-    }
-
-    /// The same as [`BrokerView::is_deprioritized`].
-    pub(super) fn is_deprioritized(&self) -> bool {
-        let lags = self.last_status_at.is_some() && self.vitals().is_some_and(|vitals| vitals.storage_lags);
-        self.is_drained() || self.status.as_ref().is_some_and(|status| status.head.state_damaged) || lags
     }
 
     fn vitals(&self) -> Option<&Vitals> {

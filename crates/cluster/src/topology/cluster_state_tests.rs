@@ -218,7 +218,7 @@ fn the_stored_drains_override_reported_flags() {
 }
 
 #[test]
-fn a_damaged_broker_stays_deprioritized_while_down() {
+fn a_damaged_broker_stays_deprioritized_and_preferred_while_down() {
     let now = Instant::now();
     let mut state = ClusterState::new(&contacts());
     state.apply(status(1, Role::Leader, 5), now).unwrap();
@@ -232,9 +232,9 @@ fn a_damaged_broker_stays_deprioritized_while_down() {
         )
     };
     state.apply(Event::Status(Box::new(of_primary(true).into())), now).unwrap();
-    assert_eq!(shown(&state), (true, true, Some(NodeId(1))));
+    assert_eq!(shown(&state), (true, true, Some(NodeId(0))));
     state.apply(Event::Lost(NodeId(0)), now).unwrap();
-    assert_eq!(shown(&state), (true, true, Some(NodeId(1))));
+    assert_eq!(shown(&state), (true, true, Some(NodeId(0))));
     state.apply(Event::Status(Box::new(of_primary(false).into())), now).unwrap();
     assert_eq!(shown(&state), (false, false, Some(NodeId(0))), "it was repaired");
 }

@@ -39,7 +39,7 @@ impl TopologyDelta {
 
     /// Whether this can change groups about which nothing was reported.
     pub(super) fn affects_groups(&self, view: &Topology) -> bool {
-        let state = |broker: &BrokerView| (broker.node, broker.reachable, broker.is_deprioritized());
+        let state = |broker: &BrokerView| (broker.node, broker.reachable, broker.drained);
         self.cluster.partitions_count != view.partitions_count
             || !self.cluster.brokers.iter().map(state).eq(view.brokers.iter().map(state))
     }

@@ -51,7 +51,7 @@ pub(super) fn assemble(
         Some(entry) => ranked_voters(entry, newest_members),
         None => reported_voters(brokers, id, now).to_vec(),
     };
-    let is_deprioritized = |node| brokers.get(&NodeId(node)).is_some_and(BrokerState::is_deprioritized);
+    let is_drained = |node| brokers.get(&NodeId(node)).is_some_and(BrokerState::is_drained);
     let reachable = brokers.values().filter(|broker| broker.is_reachable(now));
     // The leader comes last, and so wins a tie.
     let all = reports.iter().copied().chain(leader.map(|(_, status)| status));
@@ -60,7 +60,7 @@ pub(super) fn assemble(
         id: PartitionId(id),
         leader: leader.map(|(node, _)| node),
         epoch,
-        preferred_leader: preferred_leader(&voters, is_deprioritized),
+        preferred_leader: preferred_leader(&voters, is_drained),
         replicas: voters.iter().map(|replica| NodeId(replica.node_id)).collect(),
         joint: newest_members.and_then(members::joint),
         members: leaders_members.cloned(),
@@ -177,9 +177,9 @@ fn role_of_non_leader(status: Option<&ReplicaStatus>) -> Role {
 
 pub(super) fn preferred_leader(
     replicas: &[ReplicaPriority],
-    is_deprioritized: impl Fn(u64) -> bool,
+    is_drained: impl Fn(u64) -> bool,
 ) -> Option<NodeId> {
-    let candidates = || replicas.iter().filter(|replica| !is_deprioritized(replica.node_id));
+    let candidates = || replicas.iter().filter(|replica| !is_drained(replica.node_id));
     let highest = candidates().map(|replica| replica.priority).max()?;
     let mut best = candidates().filter(|replica| replica.priority == highest);
     let first = best.next()?;

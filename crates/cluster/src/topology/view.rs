@@ -1,6 +1,6 @@
 //! The cluster as a gateway sees it: one value, published as a whole.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -209,8 +209,8 @@ pub struct PartitionView {
     pub leader: Option<NodeId>,
     /// The highest leadership ever seen. That is the current one if there is a leader.
     pub epoch: Option<Epoch>,
-    /// The replica with the single highest priority among brokers that are not deprioritized. The APIs call
-    /// it the primary.
+    /// The replica with the single highest priority among brokers that are not drained. A fault does not change it.
+    /// The APIs call it the primary.
     pub preferred_leader: Option<NodeId>,
     /// The brokers whose replicas vote, of both halves during joint consensus. Highest priority first.
     pub replicas: Vec<NodeId>,
@@ -374,7 +374,7 @@ impl Topology {
         !self.partitions.is_empty() && self.partitions.iter().all(|partition| partition.leader.is_some())
     }
 
-    /// The balance under the policy `primary`. It wants a preferred leader to lead even while that is down.
+    /// The balance under the policy `primary`. It wants a preferred leader to lead even while that cannot.
     #[must_use]
     pub fn balance_by_priority(&self) -> Balance {
         let misplaced = self.partitions.iter().filter(|view| {
@@ -397,6 +397,13 @@ impl Topology {
     #[must_use]
     pub fn any_broker(&self, node: NodeId) -> Option<&BrokerView> {
         self.broker(node).or_else(|| self.standby.iter().find(|broker| broker.node == node))
+    }
+
+    /// The brokers that give their leaders away, because their disks are much slower than the others'.
+    #[must_use]
+    pub fn slow_brokers(&self) -> BTreeSet<NodeId> {
+        let slow = self.brokers.iter().filter(|broker| broker.reachable && broker.vitals.storage_lags);
+        slow.map(|broker| broker.node).collect()
     }
 
     /// The reachable brokers whose replica of the system group votes.

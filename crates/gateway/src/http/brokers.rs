@@ -77,6 +77,7 @@ fn drain_advice(topology: &Topology, drained: &DrainedBrokers, node: NodeId) -> 
     topology.partitions.iter().find(|partition| partition.leader == Some(node))?;
     let mut situation = Situation::of(&to_v1(topology), &topology.joint_quorums());
     situation.brokers.drained = drained.0.keys().copied().collect();
+    situation.brokers.slow = topology.slow_brokers();
     let advice = situation.advice(Goal::Drain(node));
     (!advice.is_empty()).then(|| DrainAdvice { remedy: advice.to_string(), waiting_helps: advice.may_pass() })
 }

@@ -3,7 +3,7 @@
 use evenkeel_gateway::planner::Policy;
 use serde_json::{Value, json};
 
-use crate::harness::{Harness, finished_run, http, http_with};
+use crate::harness::{Harness, finished_run, http, http_with, until};
 
 const RUNS: &str = "/cluster/v2/rebalance";
 
@@ -76,4 +76,23 @@ async fn a_rebalance_that_names_no_policy_uses_the_configured_one() {
     assert_eq!(leaders(), [0, 1, 2, 0, 1, 2]);
     assert!(run["note"].as_str().unwrap().contains(r#"set rebalance.policy = "primary""#), "{run}");
     harness.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_disk_lowers_no_policys_balance() {
+    for policy in [Policy::Primary, Policy::EvenCount] {
+        let harness = Harness::with_options(6, |options| options.rebalance.policy = policy).await;
+        harness.cluster.set_slow_disk(1, true);
+        lead_by(&harness, [0, 2, 2, 0, 0, 2]).await;
+        let verdict =
+            async || http("GET", harness.addresses.api, "/v1/health").await.json()["verdict"].to_string();
+        until("the disk to be named", async || verdict().await.contains("slow disk of broker 1")).await;
+        assert_eq!(unbalanced(&harness).await, 2, "{policy:?}");
+        assert!(!verdict().await.contains("rebalance"));
+
+        http("PUT", harness.addresses.api, "/cluster/v2/brokers/1/drain").await;
+        lead_by(&harness, [0, 2, 2, 0, 2, 2]).await;
+        assert_eq!(unbalanced(&harness).await, usize::from(policy == Policy::EvenCount), "a drain does");
+        harness.stop().await;
+    }
 }

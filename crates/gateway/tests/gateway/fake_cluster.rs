@@ -81,6 +81,7 @@ struct Node {
     exporting_paused: bool,
     /// How many bytes each of its replicas lags by.
     lag_bytes: u64,
+    has_slow_disk: bool,
     status: watch::Sender<pb::BrokerStatus>,
     /// Cancelled to break every stream that is open now.
     streams: CancellationToken,
@@ -175,6 +176,7 @@ impl FakeCluster {
             stopping: false,
             exporting_paused: false,
             lag_bytes: 0,
+            has_slow_disk: false,
             status: watch::Sender::new(pb::BrokerStatus::default()),
             streams: CancellationToken::new(),
         });
@@ -292,6 +294,12 @@ impl FakeCluster {
     /// Has the broker say that it is stopping, while it goes on leading.
     pub fn begin_to_stop(&self, node: usize) {
         self.state.lock().nodes[node].stopping = true;
+        self.publish();
+    }
+
+    /// Has the broker report that its disk is much slower than the others'. It keeps its leaders.
+    pub fn set_slow_disk(&self, node: u64, is_slow: bool) {
+        self.state.lock().nodes[node as usize].has_slow_disk = is_slow;
         self.publish();
     }
 
@@ -533,6 +541,8 @@ impl FakeCluster {
                 replicas: replicas.collect(),
                 drained: entry.drained,
                 draining: entry.stopping,
+                vitals:
+                    entry.has_slow_disk.then(|| pb::Vitals { storage_lags: true, ..pb::Vitals::default() }),
                 ..pb::BrokerStatus::default()
             })));
         }

@@ -131,8 +131,8 @@ groups:
           or label_replace(1 * (cluster:evenkeel_maintenance:sum > bool 0), "because", "maintenance", "", "")
           )
 
-      # 1 if a rebalance would succeed: the cluster is healthy, no run is in progress and there is no pause. Load is no
-      # obstacle.
+      # 1 if a rebalance is safe: the cluster is healthy, no run is in progress and there is no pause. Load is no
+      # obstacle. A broker with a slow disk gets no leaders from it.
       - record: cluster:evenkeel_rebalance_safe:bool
         expr: >-
           (cluster:evenkeel_verdict:max <= bool 2)

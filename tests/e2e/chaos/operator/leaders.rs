@@ -60,8 +60,7 @@ pub async fn drain(site: &Site, random: &mut StdRng) -> Outcome {
     }
 }
 
-/// Ends the drains that this gateway's health warns of, with the commands that it suggests. A slow disk's drain has none,
-/// because it ends by itself.
+/// Ends the drains that this gateway's health warns of, with the commands that it suggests.
 pub async fn undrain_all(site: &Site, machine: usize) -> Outcome {
     for warning in site.health(machine).await?.warnings {
         if warning.kind == FindingKind::Maintenance
