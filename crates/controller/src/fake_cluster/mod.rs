@@ -167,7 +167,9 @@ impl Brokers for Link {
         &self.topology
     }
 
-    async fn publish_drained(&self, _: BTreeSet<NodeId>) {}
+    async fn publish_drained(&self, drained: BTreeSet<NodeId>) {
+        self.world.lock().drained = drained;
+    }
 
     fn status_age(&self, _: NodeId) -> Duration {
         Duration::ZERO

@@ -1,13 +1,13 @@
 //! The model's brokers and Raft groups.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use evenkeel_cluster::Quorum;
 use evenkeel_cluster::map::{ClusterMap, GroupEntry, Refounding};
 use evenkeel_cluster::topology::{BrokerView, Integrity, PartitionView, ReplicaView, Topology};
+use evenkeel_cluster::{BalanceRules, Quorum};
 use evenkeel_protocol::internal::v1::change_members_request::Step;
 use evenkeel_protocol::internal::v1::change_members_response::Result as StepResult;
 use evenkeel_protocol::internal::v1::split_state::Phase;
@@ -28,6 +28,7 @@ const DUPLICATE_TICKS: u64 = 7;
 pub(crate) struct Broker {
     pub(crate) is_up: bool,
     pub(crate) disk_full: bool,
+    pub(crate) has_slow_disk: bool,
     pub(crate) disk_free_bytes: Option<u64>,
     pub(crate) seed: ClusterMap,
     pub(crate) map: Option<ClusterMap>,
@@ -50,6 +51,10 @@ pub(crate) struct World {
     pub(crate) records: BTreeMap<Bytes, Record>,
     /// The newest map that a gateway has published.
     pub(crate) map: Option<Arc<ClusterMap>>,
+    /// The drained brokers that a gateway has published.
+    pub(crate) drained: BTreeSet<NodeId>,
+    /// The gateways' settings.
+    pub(crate) rules: BalanceRules,
     pub(crate) replace_after: Option<Duration>,
     /// Unless empty, why no parent copies.
     pub(crate) split_stall: String,
@@ -103,7 +108,7 @@ impl Group {
         self.members.voters.iter().chain(joining).map(|node| NodeId(*node)).collect()
     }
 
-    fn elect(&mut self, node: NodeId) {
+    pub(crate) fn elect(&mut self, node: NodeId) {
         self.epoch = Epoch { term: self.epoch.term + 1, node };
     }
 
@@ -124,6 +129,8 @@ impl World {
             groups: seed.groups.iter().map(Group::founded).collect(),
             records: BTreeMap::new(),
             map: None,
+            drained: BTreeSet::new(),
+            rules: BalanceRules::default(),
             replace_after: None,
             split_stall: String::new(),
             admitted_max: 0,
@@ -148,6 +155,7 @@ impl World {
             Broker {
                 is_up: true,
                 disk_full: false,
+                has_slow_disk: false,
                 disk_free_bytes: None,
                 seed: self.seed.clone(),
                 map: None,
@@ -367,7 +375,7 @@ impl World {
         StepDownResponse { result: result.into(), from: Some(node.0), to, ..StepDownResponse::default() }
     }
 
-    pub(super) fn topology(&self) -> Topology {
+    pub(crate) fn topology(&self) -> Topology {
         let map = self.map.as_deref().unwrap_or(&self.seed);
         let mut groups = map.groups().map(|(id, _)| self.group_view(map, id));
         let views = map.brokers.keys().map(|node| self.broker_view(map, *node));
@@ -388,6 +396,7 @@ impl World {
             cluster_size: brokers.len() as u32,
             partitions_count: map.partitions_count(),
             priority_election: true,
+            rules: self.rules,
             map: self.map.clone(),
             brokers,
             standby,
@@ -403,10 +412,11 @@ impl World {
 
     fn group_view(&self, map: &ClusterMap, id: PartitionId) -> PartitionView {
         let (group, leader) = (&self.groups[id.0 as usize], self.leader(id));
+        let mut by_priority = map.groups[id.0 as usize].replicas.iter().map(|placed| placed.node);
         PartitionView {
             leader,
             epoch: Some(group.epoch),
-            preferred_leader: Some(map.groups[id.0 as usize].replicas[0].node),
+            preferred_leader: by_priority.find(|node| !self.drained.contains(node)),
             replicas: group.voters(),
             joint: (!group.members.next_voters.is_empty()).then(|| group.quorum()),
             members: leader.map(|_| group.members.clone()),
@@ -426,6 +436,7 @@ impl World {
         let mut view = BrokerView {
             uuid: format!("u{node}"),
             reachable: broker.is_up,
+            drained: self.drained.contains(&node),
             map_version: broker.map.as_ref().map_or(0, |map| map.head.version),
             replace_after: self.replace_after,
             integrity: Integrity { version_max: Some(ClusterVersion::NEWEST), ..Integrity::default() },
@@ -433,6 +444,7 @@ impl World {
             ..BrokerView::reachable(node.0)
         };
         view.facts.disk_full = broker.disk_full;
+        view.vitals.storage_lags = broker.is_up && broker.has_slow_disk;
         view.facts.disk_free_bytes = broker.disk_free_bytes;
         view
     }

@@ -41,7 +41,7 @@ pub enum Undrainable {
     #[error("broker {0} is not a member of the cluster; GET /cluster/v2/brokers lists those that are")]
     Unknown(NodeId),
     #[error(
-        "broker {node} is the last one that is reachable and is not drained, so nobody would be left to lead; first {remedy}"
+        "no other broker can lead in place of broker {node}, so nobody would be left to lead; first {remedy}"
     )]
     LastOne { node: NodeId, remedy: String },
     #[error("broker {0} is the only one, so nobody would be left to lead; it can be stopped without a drain")]
@@ -57,8 +57,8 @@ pub(super) fn may_drain(
     if topology.broker(node).is_none() {
         return Err(Undrainable::Unknown(node));
     }
-    let mut others = topology.brokers.iter().filter(|broker| broker.node != node);
-    if others.any(|broker| broker.is_healthy() && !drained.contains(broker.node)) {
+    // A repeated request changes nothing.
+    if drained.contains(node) {
         return Ok(());
     }
     // Any broker could succeed it, as if they all held one partition.
@@ -68,6 +68,8 @@ pub(super) fn may_drain(
         }
         BrokerView { reachable: false, .. } => ReplicaHealth::Unreachable,
         BrokerView { stopping: true, .. } => ReplicaHealth::Stopping,
+        _ if broker.facts.disk_hangs => ReplicaHealth::DiskHangs,
+        _ if broker.facts.disk_full => ReplicaHealth::DiskLow(LagVerdict::WithinLimit),
         _ => ReplicaHealth::Active(LagVerdict::WithinLimit),
     };
     let damaged = topology.brokers.iter().filter(|broker| broker.facts.state_damaged);
@@ -78,12 +80,13 @@ pub(super) fn may_drain(
         joint: None,
         damaged: damaged.map(|broker| broker.node).collect(),
     };
-    let brokers = Brokers { drained: drained.0.keys().copied().collect(), ..Brokers::default() };
-    let advice = advise([&all], &brokers, Goal::Drain(node));
-    Err(match advice.only_replica {
-        Some(_) => Undrainable::OnlyOne(node),
-        None => Undrainable::LastOne { node, remedy: advice.to_string() },
-    })
+    let drained = drained.0.keys().copied().collect();
+    let brokers = Brokers { drained, slow: topology.slow_brokers(), ..Brokers::default() };
+    match advise([&all], &brokers, Goal::Drain(node)) {
+        advice if advice.is_empty() => Ok(()),
+        advice if advice.only_replica.is_some() => Err(Undrainable::OnlyOne(node)),
+        advice => Err(Undrainable::LastOne { node, remedy: advice.to_string() }),
+    }
 }
 
 /// Where the cluster differs from the list.
@@ -242,6 +245,20 @@ mod tests {
         let last = |remedy: &str| Err(Undrainable::LastOne { node: NodeId(1), remedy: remedy.into() });
         assert_eq!(may_drain(&view, &drained(&[0]), NodeId(1)), last("start broker 2"));
         assert_eq!(may_drain(&view, &drained(&[0, 2]), NodeId(1)), last("run `evenkeel undrain 0`"));
+        type Fault = fn(&mut BrokerView);
+        let faults: [(Fault, &str); 4] = [
+            (|broker| broker.vitals.storage_lags = true, "repair the slow disk of broker 0"),
+            (|broker| broker.facts.disk_hangs = true, "repair the disk of broker 0"),
+            (|broker| broker.facts.disk_full = true, "free space on broker 0"),
+            (|broker| broker.facts.state_damaged = true, "repair broker 0"),
+        ];
+        for (fault, remedy) in faults {
+            let mut two = topology(&three[..2], &[]);
+            fault(&mut two.brokers[0]);
+            let refusal = may_drain(&two, &drained(&[]), NodeId(1)).unwrap_err().to_string();
+            assert!(refusal.contains(remedy), "{refusal}");
+            assert_eq!(may_drain(&two, &drained(&[1]), NodeId(1)), Ok(()), "it is drained already");
+        }
         let alone = topology(&three[..1], &[]);
         assert_eq!(may_drain(&alone, &drained(&[]), NodeId(0)), Err(Undrainable::OnlyOne(NodeId(0))));
         assert_eq!(may_drain(&view, &drained(&[]), NodeId(7)), Err(Undrainable::Unknown(NodeId(7))));

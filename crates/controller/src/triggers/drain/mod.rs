@@ -5,6 +5,8 @@
 //! gateway reconciles the two: runs exclude each other, and setting a flag twice is harmless.
 
 mod decisions;
+#[cfg(test)]
+mod model_tests;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,10 +22,9 @@ use tokio_util::task::TaskTracker;
 use self::decisions::{Backoff, drift, may_drain, without_removed};
 pub use self::decisions::{DrainedBrokers, DrainedSince, Undrainable};
 use crate::audit::Audit;
-use crate::balance::check_policy;
+use crate::balance::policy_in_effect;
 use crate::clock::{ticker, timestamp};
 use crate::cluster::{Cluster, within};
-use crate::planner::Policy;
 use crate::runs::{Accepted, NotStarted, RebalanceRequest, Rebalancer, RunSettings};
 use crate::system_store::{CHANGE_ATTEMPTS_MAX, Expect, SystemStore, SystemStoreError, Versioned};
 
@@ -164,10 +165,9 @@ impl Drains {
         }
     }
 
-    /// Moves each partition to its best remaining replica, or spreads them evenly if priorities do not apply.
+    /// Moves these partitions to where the policy in effect wants them.
     fn move_away_request(&self, led: BTreeSet<PartitionId>) -> RebalanceRequest {
-        let by_priority = check_policy(&self.cluster.view(), Policy::Primary).is_ok();
-        let policy = if by_priority { Policy::Primary } else { Policy::EvenCount };
+        let policy = policy_in_effect(&self.cluster.view());
         RunSettings { policy, partitions: Some(led), is_drain: true, ..self.rebalancer.defaults() }.into()
     }
 
