@@ -88,8 +88,8 @@ enum Command {
     /// List and describe partitions, and transfer a partition's leadership
     #[command(subcommand)]
     Partitions(partitions::Action),
-    /// Move leadership back to the preferred leaders; exits 6 if some transfers failed, 7 if a rebalance is already
-    /// running
+    /// Move leadership back to the preferred leaders; exits 6 if some do not lead afterwards, 7 if a rebalance is
+    /// already running
     Rebalance(rebalance::RebalanceArgs),
     /// Move all leaderships off a broker and keep it from leading; exits like rebalance
     Drain(drain::DrainArgs),

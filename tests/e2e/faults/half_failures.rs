@@ -7,6 +7,7 @@ use evenkeel_harness::{
     until_printed, wait_until,
 };
 use http::Method;
+use serde_json::json;
 
 use super::connectivity::{narrow_proxy_to, near_brokers, proxy_to};
 use super::high_latency::{reaches, reroute};
@@ -79,12 +80,66 @@ async fn a_slow_disk_costs_its_leaderships_unless_all_are_slow() {
     cluster.wait_for("the others to lead", |view| all_led(view) && leads_per_broker(view)[0] == 0).await;
     let (_, refusal) = until_printed(&cluster, "rebalance --target 1=0", "broker 0 has a slow disk").await;
     assert!(!refusal.contains("undrain"), "{refusal}");
-    let verdict = until_found(&cluster, FindingKind::Maintenance, 1).await.verdict;
-    assert!(verdict.contains("broker 0 may not lead while its disk is slow"), "{verdict}");
+    let disk = "repair the slow disk of broker 0";
+    for (words, expected) in
+        [("health --balanced", 11), ("check", 1), ("rebalance", 6), ("rebalance --partition 1", 6)]
+    {
+        let (code, text) = until_printed(&cluster, words, disk).await;
+        assert!(code == expected && !text.contains("`evenkeel rebalance"), "{words}: {code} {text}");
+    }
+    let metrics = cluster.scrape_gateway(0).await.unwrap();
+    for gauge in ["evenkeel_partition_balanced", "zeebe_cluster_partition_balanced"] {
+        assert_eq!(metrics.value(gauge, &[("partition", "1")]), Some(0.0), "{gauge}");
+    }
+    load.stop().await.assert_no_failures();
+
+    // Nobody writes any more. The others' syncs count for a minute, so until then only a new measurement clears the disk.
+    let batches =
+        async || cluster.scrape_broker(0).await.unwrap().sum("evenkeel_log_fsync_seconds_count", &[]);
+    let before = batches().await;
     std::fs::remove_file(&flags[0]).unwrap();
     until_found(&cluster, FindingKind::SlowDisk, 0).await;
+    assert!(batches().await >= before + 4.0, "the idle disk was not measured");
     cluster.rebalance_until_balanced().await;
-    load.stop().await.assert_no_failures();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_run_outlasts_a_stalled_disk() {
+    let folder = tempfile::tempdir().unwrap();
+    // Broker 0 leads the system group.
+    let spec = Spec::new(3, 1).fixed(&[&["1=3", "2=2", "0=1"]]).broker("raft.lease", RELAXED_LEASE);
+    let mut cluster = Cluster::start(spec).await;
+    let flag = Syncs::Hang.flag(folder.path(), 1);
+    arm(&mut cluster, 1, Syncs::Hang, &flag).await;
+    cluster.give(1, 0).await;
+    let api = cluster.rebalance_api(0);
+    api.wait_until_planned(&[(1, 1)].into()).await;
+
+    std::fs::write(&flag, "").unwrap();
+    let id = api.start(&json!({"replicationTimeout": "PT60S"})).await;
+    api.wait_for(id, "to wait for its target", |run| run["waiting"].is_string()).await;
+    cluster.client().put("k", "v", None).await.unwrap();
+    std::fs::remove_file(&flag).unwrap();
+    let run = api.finished(id).await;
+    assert_eq!(
+        (run["result"].as_str(), leaders(&cluster.topology().await)[&1]),
+        (Some("COMPLETED"), 1),
+        "{run}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn beside_a_dead_broker_every_rebalance_exits_with_6() {
+    let spec = Spec::new(3, 1).fixed(&[&["1=3", "2=2", "0=1"]]).broker("raft.lease", RELAXED_LEASE);
+    let mut cluster = Cluster::start_balanced(spec).await;
+    cluster.give(1, 0).await;
+    cluster.kill(1);
+    cluster.wait_for("broker 1 to be down", |view| !view.brokers[1].reachable).await;
+    // The first moves the partition to the next best replica, and the second finds it there.
+    for _ in 0..2 {
+        let (code, text) = command(&cluster, "rebalance").await;
+        assert!(code == 6 && text.contains("start broker 1"), "{code} {text}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

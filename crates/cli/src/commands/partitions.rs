@@ -208,7 +208,7 @@ async fn transfer(args: &TransferArgs, connection: &Connection) -> Result<(), Fa
         return rebalance::show_plan(&api, &body, args.output).await;
     }
     match rebalance::start(&api, &body).await? {
-        Some(id) => rebalance::follow_and_report(&api, id, false, args.output).await,
+        Some(id) => rebalance::follow_and_report(&api, id, Some(&body), false, args.output).await,
         None => {
             let to_text = || format!("broker {} leads partition {} already", args.to, args.partition);
             args.output.show(to_text, || json!({"rebalanceId": null}))

@@ -1,8 +1,9 @@
 //! `evenkeel rebalance`: starts a rebalance, follows it, and reports the outcome for each partition.
 //!
-//! Exit codes: 0 completed, 2 invalid usage, 3 unreachable or refused, 6 some transfers failed, 7 a rebalance
-//! was already running.
+//! Exit codes: 0 the leaders are where they should be, 2 invalid usage, 3 unreachable or refused, 5 the outcome is
+//! unknown, 6 some leaders are not, 7 a rebalance was already running.
 
+mod conclusion;
 mod explain;
 mod progress;
 
@@ -13,7 +14,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use evenkeel_admin::client::cluster_api::ClusterApi;
 use evenkeel_admin::client::connection::Connection;
-use evenkeel_admin::failure::{EXIT_TRANSFERS_FAILED, Failure};
+use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::{Output, PrintArgs};
 use evenkeel_admin::output::note;
 use evenkeel_admin::polling::{EXTRAS_TIMEOUT, parse_duration_in, with_timeout};
@@ -21,14 +22,15 @@ use evenkeel_admin::process::signals::stop_requested;
 use evenkeel_admin::rebalance::follow::follow;
 use evenkeel_admin::rebalance::load::notes;
 use evenkeel_admin::rebalance::report::{
-    above, hints, history_table, leaders_awaited, nothing_to_move, outcome_sentence, plan_summary,
-    plan_table, run_table, without_balanced,
+    above, history_table, leaders_awaited, nothing_to_move, outcome_sentence, plan_summary, plan_table,
+    run_table, without_balanced,
 };
 use evenkeel_admin::rebalance::{RunExt, iso_8601};
 use evenkeel_api::rebalance::{Policy, RebalanceRequest, Run};
 use evenkeel_input::parse_size;
 use serde_json::{Value, json};
 
+use crate::commands::rebalance::conclusion::Conclusion;
 use crate::commands::rebalance::progress::Live;
 
 /// Longest duration that a gateway accepts.
@@ -206,19 +208,21 @@ pub async fn run(args: RebalanceArgs, connection: &Connection) -> Result<(), Fai
             || format!("rebalance {id} is running; see `evenkeel rebalance status {id}`"),
             || json!({"rebalanceId": id}),
         ),
-        Some(id) => follow_and_report(&api, id, args.watch, args.output).await,
+        Some(id) => follow_and_report(&api, id, Some(&body), args.watch, args.output).await,
         None => report_no_move(&api, &body, args.output).await,
     }
 }
 
 /// Under the policy `load`, brokers may be uneven although nothing moves. A dry run tells why.
 async fn report_no_move(api: &ClusterApi, body: &RebalanceRequest, output: Output) -> Result<(), Failure> {
-    let health = with_timeout(EXTRAS_TIMEOUT, api.health()).await.unwrap_or_default();
-    let policy = body.policy.or_else(|| health.policy?.known());
+    let conclusion = Conclusion::of(api, Some(body), None).await;
+    let policy = body.policy.or_else(|| conclusion.policy());
     let plan = if policy == Some(Policy::Load) { api.dry_run(body).await.ok() } else { None };
     let notes = plan.map(|(plan, _)| notes(&plan)).unwrap_or_default();
-    let sentence = nothing_to_move(health.balanced);
-    output.show(|| format!("{notes}{sentence}"), || json!({"rebalanceId": null}))
+    let result = conclusion.result("no leader can move now", false);
+    let sentence = if result.is_ok() { nothing_to_move(conclusion.is_balanced()) } else { "nothing moved" };
+    output.show(|| format!("{notes}{sentence}"), || json!({"rebalanceId": null}))?;
+    result
 }
 
 /// Whether the gateway calls the cluster balanced now. Without its verdict, that is not claimed.
@@ -272,35 +276,31 @@ async fn show(api: &ClusterApi, id: Option<u64>, watch: bool, output: Output) ->
     };
     let Some((run, raw)) = found else { return output.inform("no rebalance has run yet") };
     if watch {
-        return follow_and_report(api, run.rebalance_id, true, output).await;
+        return follow_and_report(api, run.rebalance_id, None, true, output).await;
     }
     let sentence = outcome_sentence(&run, run.succeeded() && is_balanced(api).await);
     output.show(|| above(&run, run_table(&run), notes(&run) + &sentence), || raw)
 }
 
-/// Waits for the run to end and reports the outcome for each partition.
+/// Waits for the run to end and reports the outcome for each partition. `request` is the one that started it, if known.
 pub async fn follow_and_report(
     api: &ClusterApi,
     id: u64,
+    request: Option<&RebalanceRequest>,
     watch: bool,
     output: Output,
 ) -> Result<(), Failure> {
     let (run, raw) = follow_until_interrupted(api, id, watch).await?;
     output.show(|| run_table(&run), || raw)?;
-    report_outcome(api, &run, output).await
-}
-
-/// Succeeds if the run did; otherwise prints the remedies and fails.
-async fn report_outcome(api: &ClusterApi, run: &Run, output: Output) -> Result<(), Failure> {
-    if run.succeeded() {
-        let sentence = outcome_sentence(run, is_balanced(api).await);
-        return output.inform(notes(run) + &sentence);
+    let conclusion = Conclusion::of(api, request, Some(&run)).await;
+    let sentence = outcome_sentence(&run, conclusion.is_balanced());
+    let result = conclusion.result(&sentence, !run.succeeded());
+    match result {
+        Ok(()) if run.succeeded() => output.inform(notes(&run) + &sentence)?,
+        Ok(()) => output.inform(format!("{sentence}, but the cluster is balanced"))?,
+        Err(_) => conclusion.hints(&run).iter().try_for_each(|hint| output.inform(hint))?,
     }
-    hints(run).iter().try_for_each(|hint| output.inform(hint))?;
-    Err(Failure::new(
-        EXIT_TRANSFERS_FAILED,
-        format!("{}; fix the causes, then run it again", outcome_sentence(run, false)),
-    ))
+    result
 }
 
 /// Waits for the run to end. If interrupted, the run continues.

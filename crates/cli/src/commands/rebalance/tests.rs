@@ -12,6 +12,7 @@ use clap::Parser;
 use evenkeel_admin::client::http::Http;
 use evenkeel_admin::rebalance::follow::Watcher;
 use evenkeel_admin::testing::{run_json, serve_http};
+use evenkeel_api::health::{Assessment, Finding, FindingKind, State};
 use evenkeel_api::rebalance::{RunPartition, RunSummary};
 use parking_lot::Mutex;
 use serde_json::json;
@@ -192,7 +193,7 @@ async fn follow_fails_over_when_the_gateway_dies() {
         asked.notified().await;
         gateway.shutdown_background();
     };
-    let (ended, ()) = tokio::join!(follow_and_report(&api, 17, true, Output::Table), dies);
+    let (ended, ()) = tokio::join!(follow_and_report(&api, 17, None, true, Output::Table), dies);
     ended.unwrap();
 }
 
@@ -212,13 +213,48 @@ async fn unavailable_gateways_are_skipped() {
     assert!(follow(&api, 17, &mut ()).await.unwrap().0.succeeded());
 }
 
+fn with_health(routes: Router, health: Assessment) -> Router {
+    let health = Assessment { policy: Some(Policy::Primary.into()), ..health };
+    routes.route("/v1/health", get(move || std::future::ready(axum::Json(health.clone()))))
+}
+
+#[tokio::test]
+async fn beside_a_faulty_broker_every_outcome_exits_with_6_and_names_the_fault() {
+    let mut next_best = partition(1, Some("TRANSFERRED"));
+    next_best["reason"] = "PRIMARY_UNREACHABLE".into();
+    let settled = api_with_runs(vec![run_17(Some("COMPLETED"), &[next_best])]);
+    let failed = api_with_runs(vec![run_17(Some("FAILED"), &[partition(1, Some("TIMEOUT_NOW_EXHAUSTED"))])]);
+    let noop = Router::new().route("/cluster/v2/rebalance", post(|| async { (StatusCode::ACCEPTED, "{}") }));
+    let problems = vec![Finding::new(FindingKind::DiskHangs, State::Degraded, "it hangs", "repair it")];
+    let health = Assessment { problems, verdict: "repair the disk".into(), ..Assessment::default() };
+    // With a target, the request has a goal of its own.
+    for (routes, with_target) in [(settled, 6), (failed, 6), (noop, 0)] {
+        let url = serve_http(with_health(routes, health.clone())).await;
+        for words in [&[][..], &["--policy", "primary"], &["--max-concurrent", "2"]] {
+            let (code, message) = exit_code(&url, words).await;
+            assert!(code == 6 && message.ends_with("; repair the disk"), "{words:?}: {code} {message}");
+        }
+        assert_eq!(exit_code(&url, &["--target", "2=0"]).await.0, with_target);
+    }
+}
+
+#[tokio::test]
+async fn a_run_without_a_verdict_has_an_unknown_outcome() {
+    let runs = vec![run_17(Some("COMPLETED"), &[partition(1, Some("TRANSFERRED"))])];
+    let url = serve_http(api_with_runs(runs)).await;
+    let (code, message) = exit_code(&url, &[]).await;
+    assert!(code == 5 && message.contains("1 moved"), "{code} {message}");
+    assert_eq!(exit_code(&url, &["--target", "1=1"]).await.0, 0);
+}
+
 #[tokio::test]
 async fn exit_code_reflects_the_result() {
     let table =
         [("COMPLETED", "TRANSFERRED", 0), ("FAILED", "LAG_TOO_HIGH", 6), ("CANCELLED", "CANCELLED", 6)];
     for (result, of_partition, expected) in table {
         let runs = vec![run_17(Some(result), &[partition(1, Some(of_partition))])];
-        let url = serve_http(api_with_runs(runs)).await;
+        let health = Assessment { balanced: expected == 0, ..Assessment::default() };
+        let url = serve_http(with_health(api_with_runs(runs), health)).await;
         for words in [&[][..], &["--watch"], &["--output", "json"]] {
             let (code, message) = exit_code(&url, words).await;
             assert_eq!(code, expected, "{result} {words:?}: {message}");
@@ -252,6 +288,7 @@ async fn exit_code_reflects_the_refusal() {
     for (status, body, expected, said) in table {
         let routes = Router::new()
             .route("/cluster/v2/rebalance", post(move || async move { (status, axum::Json(body)) }));
+        let routes = with_health(routes, Assessment { balanced: true, ..Assessment::default() });
         let (code, message) = exit_code(&serve_http(routes).await, &[]).await;
         assert_eq!(code, expected, "{message}");
         assert!(message.contains(said), "{message}");
