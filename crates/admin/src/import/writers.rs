@@ -31,7 +31,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use crate::failure::Failure;
 use crate::import::item::{Item, Place};
-use crate::output::records::{quoted, readable};
+use crate::output::records::quoted;
 use crate::output::{bar, note};
 use crate::window::{Permit, Window};
 
@@ -246,10 +246,10 @@ impl Writer {
                     return Ok(());
                 }
                 Some(record) if self.shared.existing == Existing::Fail => {
-                    let key = readable(&line.key);
+                    let key = quoted(&line.key);
                     let differs = if record.value == line.value { "TTL" } else { "value" };
                     let message = format!(
-                        "there is a record {key:?} with another {differs}; --overwrite replaces it, and --keep-existing \
+                        "there is a record {key} with another {differs}; --overwrite replaces it, and --keep-existing \
                          leaves it"
                     );
                     return Err(Failure::new(1, message));
