@@ -1,6 +1,7 @@
 //! Checks whether a doubling is safe for running clients and gateways, and warns of what they will notice.
 
 use evenkeel_api::changes::ChangeRequest;
+use evenkeel_cluster::advice::ranges;
 use evenkeel_cluster::map::ClusterMap;
 use evenkeel_cluster::placement::{Doubling, RefusalKind, plan_doubling};
 use evenkeel_cluster::topology::{PartitionView, Topology};
@@ -13,6 +14,7 @@ use super::model::{Split, Splits};
 use super::refusals::facts;
 use super::{ChangeError, Changes};
 use crate::leader_poll::{Poll, poll_leaders};
+use crate::lost_writes;
 use crate::moves::leaderless;
 use crate::system_store::COLOCATIONS_KEY;
 
@@ -45,7 +47,9 @@ impl Changes {
         let count = doubling.count;
         let stored = self.store().get::<StoredRules>(COLOCATIONS_KEY).await?;
         let routing = stored.map(|stored| stored.value.routing).unwrap_or_default();
+        let unrestored = lost_writes::unrestored(self.store(), topology).await?;
         let refusal = sealed_prefix(&routing)
+            .or_else(|| awaited_repair(unrestored).filter(|_| count > map.partitions_count()))
             .or_else(|| unready_parent(doubling, map, topology))
             .or_else(|| no_space_for_groups(&routing, request, map, topology));
         if let Some(because) = refusal {
@@ -96,6 +100,17 @@ fn sealed_prefix(routing: &Routing) -> Option<String> {
     Some(format!(
         "the prefix {prefix:?} is sealed while `evenkeel colocate` declares it; retry when that has ended"
     ))
+}
+
+/// A child has had no recovery of its own, so it would serve its half of the records that its parent lacks.
+fn awaited_repair(unrestored: Vec<PartitionId>) -> Option<String> {
+    (!unrestored.is_empty()).then(|| {
+        let partitions = ranges(&unrestored.into_iter().collect());
+        format!(
+            "partition {partitions} recovered from a loss; first run `evenkeel restore BACKUP --lost-writes`, or accept the \
+             records as they are with `evenkeel restore --abandon --partition {partitions}`"
+        )
+    })
 }
 
 /// Why a parent is not ready to split, if one is not. Each needs a leader, because only leaders report torn

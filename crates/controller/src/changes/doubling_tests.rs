@@ -112,6 +112,9 @@ async fn refusals_name_the_cause_and_change_nothing() {
     seal(Some(Colocation { prefix: "o/".into(), segments: 1 })).await;
     refused_for(r#""o/" is sealed"#).await;
     seal(None).await;
+    cluster.world().groups[2].recovery_id = 7;
+    refused_for("`evenkeel restore --abandon --partition 2`").await;
+    cluster.world().groups[2].recovery_id = 0;
     cluster.world().groups[2].torn_batch = torn(2);
     sleep(3 * TICK).await;
     assert!(request(&gateway, DOUBLE, true, None).await.is_ok(), "only the next doubling parts these keys");

@@ -42,6 +42,7 @@ pub(crate) struct Group {
     pub(crate) members: GroupMembers,
     pub(crate) split: SplitState,
     pub(crate) torn_batch: Option<TornBatch>,
+    pub(crate) recovery_id: u64,
     pub(super) progress: SplitProgress,
 }
 
@@ -95,6 +96,7 @@ impl Group {
             },
             split: split.unwrap_or_default(),
             torn_batch: None,
+            recovery_id: 0,
             progress: SplitProgress::default(),
         }
     }
@@ -426,6 +428,7 @@ impl World {
             split: (group.split.first_count > 0).then(|| Arc::new(group.split.clone())),
             split_progress: (group.progress.child > 0).then(|| Arc::new(group.progress.clone())),
             torn_batch: group.torn_batch.clone().map(Arc::new),
+            recovery_id: group.recovery_id,
             leader_caught_up: leader.is_some(),
             ..PartitionView::unknown(id.0)
         }
