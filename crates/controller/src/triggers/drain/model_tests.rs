@@ -99,10 +99,10 @@ impl Model {
                 let broker = world.broker(node);
                 (broker.is_up, broker.has_slow_disk) = (state.is_up(node), condition == Condition::Slow);
             }
-            for partition in 1..=3 {
+            for (partition, group) in world.groups.iter_mut().enumerate().skip(1) {
                 let rank = |node: &u64| (!state.is_up(*node), !state.may_lead(*node));
                 let leader = by_priority(partition).into_iter().min_by_key(rank).unwrap();
-                world.groups[partition].elect(NodeId(leader));
+                group.elect(NodeId(leader));
             }
         }
         sleep(3 * TICK).await;
