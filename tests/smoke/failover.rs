@@ -9,6 +9,8 @@ use evenkeel_harness::{
 use evenkeel_protocol::internal::v1::raft_client::RaftClient;
 use evenkeel_protocol::internal::v1::{LogId, RaftVote, VoteRequest};
 
+use crate::rebalancing::best_live;
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failover_spreads_leaders_and_loses_no_write() {
     let spec = Spec::new(3, 12)
@@ -26,8 +28,7 @@ async fn a_failover_spreads_leaders_and_loses_no_write() {
     assert_eq!(ledger.longest_gap.len(), 12, "every partition was written to");
     ledger.check(&cluster.client()).await;
 
-    // Under load the next in line may have missed the last write while another broker had it. Once all have
-    // everything, priority decides.
+    // Without load, no transfer overruns its pause budget.
     cluster.restart(0);
     cluster.wait_until_caught_up(0).await;
     cluster.rebalance_until_balanced().await;
@@ -58,12 +59,27 @@ async fn a_returning_broker_catches_up_as_a_follower() {
     .await;
     load.stop().await.assert_no_failures();
 
+    // A lower priority may have won under load, and be about to transfer.
+    for (partition, best) in best_live(&cluster.topology().await) {
+        cluster.give(partition, best).await;
+    }
     let before = terms(&cluster).await;
     cluster.restart(1);
     cluster.wait_until_caught_up(1).await;
     client.put("written", "after the return", None).await.unwrap();
     cluster.wait_until_caught_up(1).await;
     assert_eq!(terms(&cluster).await, before, "leaders and terms are as they were");
+}
+
+/// No lease ends in time, so only the closed port can cause the elections.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_killed_leader_is_replaced_without_waiting_for_its_lease() {
+    let mut cluster = Cluster::start_balanced(Spec::new(3, 3).broker("raft.lease", ENDLESS_LEASE)).await;
+    cluster.wait_until_caught_up(1).await;
+    cluster.wait_until_caught_up(2).await;
+    cluster.kill(0);
+    cluster.wait_until_failed_over(0).await;
+    cluster.client().put("k", "v", None).await.unwrap();
 }
 
 /// The leader and the term of every partition.

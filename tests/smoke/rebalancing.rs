@@ -30,7 +30,7 @@ fn leader(topology: &TopologyResponse, partition: u32) -> Option<u64> {
 }
 
 /// The live broker with the highest priority for each partition.
-fn best_live(topology: &TopologyResponse) -> BTreeMap<u32, u64> {
+pub fn best_live(topology: &TopologyResponse) -> BTreeMap<u32, u64> {
     let mut best: BTreeMap<u32, (u32, u64)> = BTreeMap::new();
     for broker in topology.brokers.iter().filter(|broker| broker.reachable) {
         for replica in &broker.replicas {

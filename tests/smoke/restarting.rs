@@ -7,6 +7,7 @@ use rustix::process::Signal;
 async fn a_rolling_restart_fails_no_request() {
     let spec = Spec::new(3, 6)
         .broker("raft.lease", ENDLESS_LEASE)
+        .broker("raft.lease_reads", true)
         .gateway("routing.park_timeout", RELAXED_PARK_TIMEOUT);
     let mut cluster = Cluster::start_balanced(spec).await;
     let load = Load::without_retries(cluster.records(), 2);

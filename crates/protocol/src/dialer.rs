@@ -2,6 +2,7 @@
 
 use std::error::Error;
 use std::fmt;
+use std::io;
 use std::sync::Arc;
 
 use tonic::transport::{Channel, Endpoint};
@@ -41,6 +42,13 @@ impl fmt::Debug for Dialer {
 #[must_use]
 pub fn could_not_connect(status: &tonic::Status) -> bool {
     causes(status).any(|error| error.is::<tonic::ConnectError>())
+}
+
+/// Whether the other machine has reported that its port is closed. A timeout, a reset or a failed lookup proves less.
+#[must_use]
+pub fn nobody_listens(status: &tonic::Status) -> bool {
+    let mut errors = causes(status).filter_map(|error| error.downcast_ref::<io::Error>());
+    errors.any(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
 /// Whether the peer refused the call, rather than the network failing.

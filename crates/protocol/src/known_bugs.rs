@@ -77,6 +77,10 @@ known_bugs! {
     IgnoreClaims,
     /// A follower ends its leader's lease as soon as the connection closes.
     TrustClosedConnection,
+    /// A leader with `raft.lease_reads` declares that it confirms every read.
+    HideLeaseReads,
+    /// A follower takes its own `raft.lease_reads` for its leader's.
+    AssumeSameLeaseReads,
     /// A broker that returns with less than its peers remember votes at once.
     TrustOldCopy,
     /// A heartbeat that does not decline a shard counts as its release.

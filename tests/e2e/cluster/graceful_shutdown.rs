@@ -21,7 +21,7 @@ use crate::faults::rare_outcomes::VotesOnly;
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopping_broker_abandons_a_slow_successor() {
     let spec = Spec::new(3, 1).fixed(&[&["2=3", "1=2", "0=1"]]).broker("raft.lease", ENDLESS_LEASE);
-    let spec = spec.broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT);
+    let spec = spec.broker("raft.lease_reads", true).broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT);
     let mut cluster = Cluster::start_balanced(spec).await;
     cluster.give(1, 1).await;
     // A leader does not wait for a broker that has never answered it.

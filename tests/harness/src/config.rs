@@ -7,8 +7,8 @@ use toml::{Table, Value};
 use crate::process::binary;
 use crate::secured::Secured;
 
-/// `raft.stagger` for tests about who succeeds a dead leader: priorities only give a head start, which is
-/// lost on an overloaded machine.
+/// `raft.stagger` for tests about who wins the election after a leader has died: priorities only give a head start, which is
+/// lost on an overloaded machine. The winner then transfers a moment later.
 pub const RELAXED_STAGGER: &str = "500ms";
 
 /// The same for tests in which a single kill has to show it: as long as in a new group. Not for tests that
@@ -21,7 +21,8 @@ pub const LONG_STAGGER: &str = "2s";
 pub const RELAXED_LEASE: &str = "4s";
 
 /// `raft.lease` for tests in which leadership changes only when it is handed over: longer than a gateway
-/// parks a request, and longer than any of these tests waits.
+/// parks a request, and longer than any of these tests waits. The followers of a broker that has exited wait for it
+/// only with `raft.lease_reads`.
 pub const ENDLESS_LEASE: &str = "5m";
 
 /// `routing.park_timeout` for tests in which no write may fail: on such a machine a majority of the brokers

@@ -17,7 +17,7 @@ use crate::foreign_disk::ForeignDisk;
 use crate::group_safety::GroupSafety;
 use crate::ledger::Ledger;
 use crate::memberships::{Nodes, Step};
-use crate::shape::{Clocks, Disks, Shape};
+use crate::shape::{Clocks, Disks, LeaseReads, Shape};
 use crate::trace::Trace;
 
 /// Shared by the tasks of all hosts and by the loop that drives them.
@@ -110,7 +110,7 @@ impl Checker {
             now: Duration::ZERO,
             failure: None,
             quiet: false,
-            judge_reads: !shape.lease_reads || shape.clocks != Clocks::Wild,
+            judge_reads: shape.lease_reads == LeaseReads::Nowhere || shape.clocks != Clocks::Wild,
             gateway_knows_cluster: false,
             has_foreign_disks: shape.disks == Disks::Foreign,
             counts: BTreeMap::new(),

@@ -42,6 +42,8 @@ pub fn focus(bug: KnownBug) -> Focus {
         | KeepGateClosed
         | DeafWatch
         | TrustClosedConnection
+        | HideLeaseReads
+        | AssumeSameLeaseReads
         | TrustOldCopy
         | LagByWholeLog => Focus::Fixed,
         PenaltyOutlastsFault | NextBestCountsAsTarget => Focus::HalfFailures,

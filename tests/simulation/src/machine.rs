@@ -123,7 +123,7 @@ impl Machine {
         options.raft.snapshot_after_entries = self.shape.snapshot_after_entries;
         options.raft.log_entries_kept = self.shape.log_entries_kept;
         options.raft.lease = self.shape.lease;
-        options.raft.lease_reads = self.shape.lease_reads;
+        options.raft.lease_reads = self.shape.lease_reads.on(self.node);
         options
     }
 

@@ -101,6 +101,24 @@ impl Focus {
     }
 }
 
+/// Which brokers have `raft.lease_reads`. Their requests are the same as those of 0.8.0.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LeaseReads {
+    Nowhere,
+    Everywhere,
+    EverySecond { first: usize },
+}
+
+impl LeaseReads {
+    pub fn on(self, node: usize) -> bool {
+        match self {
+            Self::Nowhere => false,
+            Self::Everywhere => true,
+            Self::EverySecond { first } => node % 2 == first,
+        }
+    }
+}
+
 #[derive(Debug, Clone, Copy)]
 pub struct Shape {
     /// The founders.
@@ -110,8 +128,7 @@ pub struct Shape {
     pub snapshot_after_entries: u64,
     pub log_entries_kept: u64,
     pub lease: Duration,
-    /// `raft.lease_reads`.
-    pub lease_reads: bool,
+    pub lease_reads: LeaseReads,
     pub clocks: Clocks,
     pub disks: Disks,
     pub changes: Option<Changes>,
@@ -239,7 +256,11 @@ impl Shape {
                 11..17 => Disks::Foreign,
                 _ => Disks::HarmfullyReverted,
             },
-            lease_reads: rng.percent(40),
+            lease_reads: match rng.between(0, 100) {
+                0..20 => LeaseReads::Everywhere,
+                20..40 => LeaseReads::EverySecond { first: rng.index(2) },
+                _ => LeaseReads::Nowhere,
+            },
             changes: None,
             has_pool: false,
             has_losses: false,

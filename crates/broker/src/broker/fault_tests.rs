@@ -4,6 +4,7 @@
 
 mod check_quorum;
 mod elections;
+mod failover;
 mod idle;
 mod lag;
 mod moves;
@@ -325,6 +326,11 @@ impl Cluster {
         all.cuts.push(Box::new(is_cut));
     }
 
+    /// Lifts all cuts.
+    fn heal(&self) {
+        self.network.0.lock().cuts.clear();
+    }
+
     fn seen_by(&self, node: usize) -> Option<Observed> {
         let observer = self.brokers[node].observer.lock();
         observer.as_ref()?.replicas().find(|replica| replica.partition.0 == PARTITION)
@@ -375,9 +381,9 @@ fn command(operation: Operation) -> pb::Command {
     pb::Command { operations: vec![BatchOperation { operation: Some(operation) }], ..Default::default() }
 }
 
-/// With this lease, only a transfer produces a new leader in time.
+/// With this lease, only a transfer produces a new leader in time. Lease reads make followers wait for it after a crash.
 fn long_lease(options: &mut Options) {
-    options.raft.lease = Duration::from_secs(60);
+    (options.raft.lease, options.raft.lease_reads) = (Duration::from_secs(60), true);
 }
 
 fn start(node: usize, size: usize, set: impl Fn(&mut Options), network: &Network) -> Broker {

@@ -17,6 +17,7 @@ use crate::config::Options;
 use crate::metric_definitions::heartbeat_missed;
 use crate::registry::Registry;
 use crate::replica::Replica;
+use crate::replica::promise::Loss;
 use crate::replication::network::VOTE_TIMEOUT;
 
 /// The lease must have expired at every voter when a replica campaigns, and voters receive the same heartbeat
@@ -195,13 +196,13 @@ impl Elector {
         }
     }
 
-    /// The connection to `broker` has been closed for a read lease. Its followers need not wait for the whole lease.
-    pub async fn broker_gone(&self, broker: NodeId, registry: &Registry) {
+    /// Lets the followers of `broker` campaign without waiting for the whole lease, where that is safe.
+    pub async fn release_leaders(&self, broker: NodeId, loss: Loss, registry: &Registry) {
         for replica in registry.list().iter() {
             let group = replica.partition().0;
             // Then its node heartbeats still arrive.
             let is_quiesced = self.0.state.lock().schedule.is_quiesced(group);
-            if !is_quiesced && replica.release_leader(broker).await {
+            if !is_quiesced && replica.release_leader(broker, loss).await {
                 let ranks_higher =
                     replica.replica_set().rank(broker).is_some_and(|rank| rank < replica.rank() as usize);
                 self.0.state.lock().schedule.end_lease(group, clock::now() + LEASE_MARGIN, ranks_higher);
@@ -220,6 +221,13 @@ impl Elector {
     pub fn promised(&self, partition: PartitionId, distance: Duration) {
         let until = clock::now() + self.0.times.stagger + with_margin(distance);
         self.0.state.lock().schedule.hold(partition.0, Some(until));
+    }
+
+    /// A candidate cannot win without this replica, which has a longer log. Waiting for it would only delay writes.
+    pub fn go_next(&self, partition: PartitionId) {
+        if self.0.state.lock().schedule.go_next(partition.0) {
+            self.0.wake.notify_one();
+        }
     }
 
     /// A candidate requested this replica's vote, which is granted once it is durable. Campaigning before

@@ -87,6 +87,8 @@ enum Waiting {
 #[derive(Debug)]
 struct Group {
     rank: u32,
+    /// How many higher ranks are known not to win. It does not wait for them, until it hears a leader.
+    skipped_ranks: u32,
     waiting: Waiting,
     /// Another replica is being elected: do not campaign before this time.
     held_until: Option<Instant>,
@@ -165,7 +167,8 @@ impl ElectionSchedule {
     pub fn add(&mut self, group: GroupId, rank: u32, new: bool, now: Instant) {
         let waiting = if new { Waiting::ForFirstLeader(now) } else { Waiting::ForLeader(now) };
         let (held_until, votes_until, queued) = (None, None, None);
-        let fresh = Group { rank, waiting, held_until, votes_until, attempts: 0, tries: 0, queued };
+        let fresh =
+            Group { rank, skipped_ranks: 0, waiting, held_until, votes_until, attempts: 0, tries: 0, queued };
         self.groups.insert(group, fresh);
         self.reschedule(group);
     }
@@ -239,14 +242,19 @@ impl ElectionSchedule {
     /// The lease of the group's leader ends `at` this time, if that is earlier. A leader that `ranks_higher` is not
     /// waited for.
     pub fn end_lease(&mut self, group: GroupId, at: Instant, ranks_higher: bool) {
-        let skipped =
-            if ranks_higher && self.order == Order::ByRank { self.times.stagger } else { Duration::ZERO };
-        let Some(heard) = at.checked_sub(self.times.lease + skipped) else { return };
+        let Some(heard) = at.checked_sub(self.times.lease) else { return };
         self.update(group, |g| {
+            g.skipped_ranks = g.skipped_ranks.max(ranks_higher.into());
             if let Waiting::ForLeader(since) = &mut g.waiting {
                 *since = heard.min(*since);
             }
         });
+    }
+
+    /// Lets the replica campaign as soon as the lease is over, whatever its rank. Returns whether
+    /// [`next_deadline`](Self::next_deadline) may now be earlier.
+    pub fn go_next(&mut self, group: GroupId) -> bool {
+        self.update(group, |g| g.skipped_ranks = u32::MAX)
     }
 
     /// Removes the group from that broker's quiesced groups.
@@ -262,11 +270,14 @@ impl ElectionSchedule {
     /// A leader was heard (append, heartbeat, snapshot, transfer) or a vote was granted. Returns whether
     /// [`next_deadline`](Self::next_deadline) may now be earlier, as after a new group's first leader.
     pub fn heard(&mut self, group: GroupId, now: Instant) -> bool {
-        self.update(group, |g| match g.waiting {
-            Waiting::Leading => {}
-            Waiting::ForLeader(since) => g.waiting = Waiting::ForLeader(since.max(now)),
-            Waiting::ForFirstLeader(_) | Waiting::ForVotes(_) | Waiting::Quiesced(..) => {
-                g.waiting = Waiting::ForLeader(now);
+        self.update(group, |g| {
+            g.skipped_ranks = 0;
+            match g.waiting {
+                Waiting::Leading => {}
+                Waiting::ForLeader(since) => g.waiting = Waiting::ForLeader(since.max(now)),
+                Waiting::ForFirstLeader(_) | Waiting::ForVotes(_) | Waiting::Quiesced(..) => {
+                    g.waiting = Waiting::ForLeader(now);
+                }
             }
         })
     }
@@ -428,6 +439,9 @@ impl ElectionSchedule {
         if resolved {
             g.tries = 0;
         }
+        if !matches!(g.waiting, Waiting::ForLeader(_) | Waiting::ForVotes(_)) {
+            g.skipped_ranks = 0;
+        }
         if let (Waiting::Quiesced(leader, _), now) = (before, g.waiting)
             && !matches!(now, Waiting::Quiesced(on, _) if on == leader)
         {
@@ -475,7 +489,10 @@ impl ElectionSchedule {
 
     fn rank_delay(&self, group: GroupId, g: &Group) -> Duration {
         match self.order {
-            Order::ByRank => self.times.stagger * (g.rank + self.demotion(DEPRIORITIZED_RANKS)),
+            Order::ByRank => {
+                self.times.stagger
+                    * (g.rank + self.demotion(DEPRIORITIZED_RANKS)).saturating_sub(g.skipped_ranks)
+            }
             Order::Jitter { seed } => {
                 let steps = u64::from(JITTER_STAGGERS_MAX) * 1000;
                 let step = mix(seed ^ mix(u64::from(group) ^ mix(g.attempts))) % steps;
@@ -574,6 +591,18 @@ mod tests {
         assert!(schedule.heard(1, start + ms(10)));
         assert_eq!(schedule.next_deadline(), Some(start + ms(10 + 500 + 2 * 50)));
         assert!(!schedule.heard(1, start + ms(20)));
+    }
+
+    #[test]
+    fn retries_skip_a_dead_leaders_rank_too() {
+        let start = Instant::now() + TIMES.lease;
+        let mut schedule = ElectionSchedule::new(TIMES, Order::ByRank);
+        schedule.add(1, 1, false, start);
+        schedule.end_lease(1, start + ms(10), true);
+        assert_eq!(schedule.due(start + ms(10)), [1]);
+        assert_eq!(schedule.next_deadline(), Some(start + ms(10) + TIMES.retry));
+        schedule.heard(1, start + ms(20));
+        assert_eq!(schedule.next_deadline(), Some(start + ms(20) + TIMES.lease + TIMES.stagger));
     }
 
     #[test]

@@ -114,8 +114,13 @@ impl Replica {
         self.has_quorum(true, is_connected)
     }
 
-    /// Whether those also have the disk space to commit writes. A stopping broker counts: it may be the one that
-    /// is transferring its leadership.
+    /// Whether the others to which it is connected can elect nobody without its vote.
+    pub fn is_needed_for_quorum(&self) -> bool {
+        !self.has_quorum(false, is_connected)
+    }
+
+    /// Whether those to which it is connected have the disk space to commit writes. A stopping broker counts: it may be
+    /// the one that is transferring its leadership.
     pub fn reaches_quorum_with_space(&self) -> bool {
         self.has_quorum(true, |peer| is_connected(peer) && !peer.is_full())
     }

@@ -41,7 +41,7 @@ mod writes;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use evenkeel_protocol::internal::v1::{NotLeader, Refused, refused::Reason};
 use evenkeel_protocol::v1::Role;
@@ -98,9 +98,9 @@ pub struct Replica {
     differs_from: Mutex<BTreeSet<NodeId>>,
     /// The replica had never voted when it started.
     is_new: bool,
-    /// A leader may rely on a response from before the restart until then. openraft stores votes, not leases.
-    promised_until: Option<Instant>,
     promise: Mutex<promise::Promise>,
+    /// The last term whose leader was asked, or asked this replica, to transfer the leadership; 0 if there is none.
+    directed_term: AtomicU64,
     votes_awaiting_fsync: InFlightCounter,
     /// The last vote that it has granted since it started.
     granted: Mutex<Option<Vote>>,

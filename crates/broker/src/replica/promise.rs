@@ -1,12 +1,14 @@
-//! Ends a follower's trust in its leader early, once the [read lease](crate::replication::read_lease) is over.
+//! Ends a follower's trust in its leader early: once the [read lease](crate::replication::read_lease) is over, or at
+//! once if the leader is [gone](crate::replication::presence) and has declared that it confirms every read.
 //!
-//! A closed connection does not prove that the leader is dead. And once openraft has dropped a leader's lease, it
-//! never renews it. So if that leader is heard again, its lease is kept here: no vote is given or sought within
-//! it, and none of its requests is admitted while a vote is being decided.
+//! Neither proves that the leader is dead. And once openraft has dropped a leader's lease, it never renews it.
+//! So if that leader is heard again, its lease is kept here: no vote is given or sought within it, and none of its
+//! requests is admitted while a vote is being decided.
 
 use std::time::{Duration, Instant};
 
-use evenkeel_protocol::{NodeId, has_bug};
+use evenkeel_protocol::internal::v1 as pb;
+use evenkeel_protocol::{Epoch, NodeId, has_bug};
 use evenkeel_raft_storage::type_config::raft::Vote;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
@@ -15,9 +17,39 @@ use super::Replica;
 use crate::clock;
 use crate::replication::in_flight::{InFlightCounter, InFlightGuard};
 
+/// What a leader's request says about its reads. The default is the whole lease.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Declaration {
+    read_lease_ms: u32,
+    confirms_reads: bool,
+}
+
+impl Declaration {
+    pub fn of(request: &pb::AppendRequest) -> Self {
+        Self { read_lease_ms: request.read_lease_ms, confirms_reads: request.confirms_reads }
+    }
+}
+
+/// Why a follower takes its leader's broker for dead.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Loss {
+    /// Its process is [gone](crate::replication::presence).
+    Gone,
+    /// The connection to it has been closed for a read lease.
+    Disconnected,
+}
+
+fn epoch_of(vote: &Vote) -> Epoch {
+    Epoch { term: vote.leader_id.term, node: NodeId(vote.leader_id.node_id) }
+}
+
 /// What a follower owes its leaders. Pure.
 #[derive(Default)]
 pub(super) struct Promise {
+    /// Until then, a leader may rely on a response from before the restart. openraft stores votes, not leases.
+    inherited_until: Option<Instant>,
+    /// The newest leader that was heard since the start, and whether it confirms every read.
+    leader: Option<(Epoch, bool)>,
     /// Until then, some leader may serve reads on the strength of a response.
     reads_until: Option<Instant>,
     /// The leader whose lease openraft has dropped, and when its lease ends here.
@@ -26,6 +58,14 @@ pub(super) struct Promise {
 }
 
 impl Promise {
+    pub(super) fn inheriting(inherited_until: Option<Instant>) -> Self {
+        Self { inherited_until, ..Self::default() }
+    }
+
+    fn hear(&mut self, leader: &Vote, confirms_reads: bool) {
+        self.leader = self.leader.max(Some((epoch_of(leader), confirms_reads)));
+    }
+
     fn admit(&mut self, leader: &Vote, reads_until: Instant, lease_until: Instant) -> bool {
         if let Some((_, until)) = self.released.as_mut().filter(|(released, _)| released == leader) {
             if self.deciding.any() {
@@ -37,10 +77,17 @@ impl Promise {
         true
     }
 
-    fn release(&mut self, leader: Vote, now: Instant) -> bool {
-        let is_over = self.reads_until <= Some(now) || has_bug!(TrustClosedConnection);
+    fn release(&mut self, leader: Vote, loss: Loss, now: Instant) -> bool {
+        let is_over = match loss {
+            // The leases of earlier leaders were over when this one was elected.
+            Loss::Gone => self.leader == Some((epoch_of(&leader), true)),
+            Loss::Disconnected => {
+                self.inherited_until <= Some(now)
+                    && (self.reads_until <= Some(now) || has_bug!(TrustClosedConnection))
+            }
+        };
         if is_over {
-            self.released = Some((leader, now));
+            (self.released, self.inherited_until) = (Some((leader, now)), None);
         }
         is_over
     }
@@ -53,23 +100,43 @@ impl Promise {
 
 impl Replica {
     /// Records a leader's request before openraft sees it. Returns why it must not, if it must not.
-    pub fn admit_leader(&self, leader: &Vote, read_lease_ms: u32) -> Option<String> {
+    pub fn admit_leader(&self, leader: &Vote, declaration: Declaration) -> Option<String> {
+        let Declaration { read_lease_ms, confirms_reads } = declaration;
+        let confirms_reads = if has_bug!(AssumeSameLeaseReads) { !self.lease_reads } else { confirms_reads };
         let declared =
             if read_lease_ms == 0 { self.lease } else { Duration::from_millis(read_lease_ms.into()) };
         let now = clock::now();
-        let is_admitted = self.promise.lock().admit(leader, now + declared.min(self.lease), now + self.lease);
+        let mut promise = self.promise.lock();
+        promise.hear(leader, confirms_reads);
+        let is_admitted = promise.admit(leader, now + declared.min(self.lease), now + self.lease);
         (!is_admitted).then(|| format!("partition {} is electing a leader", self.partition))
     }
 
+    /// The newest other leader that this replica has heard since it started.
+    pub fn last_heard_leader(&self) -> Option<Epoch> {
+        self.promise.lock().leader.map(|(epoch, _)| epoch)
+    }
+
+    /// Whether a leader may still hold a lease from a response that this replica sent before it restarted.
+    pub fn may_have_promised(&self) -> bool {
+        self.promise.lock().inherited_until > Some(clock::now())
+    }
+
     /// Ends the lease of `broker`, if that leads and can serve no more reads. Returns whether it did.
-    pub async fn release_leader(&self, broker: NodeId) -> bool {
+    pub async fn release_leader(&self, broker: NodeId, loss: Loss) -> bool {
         let vote = self.raft.metrics().borrow_watched().vote;
         let follows = vote.committed && vote.leader_id.node_id == broker.0;
-        if !follows || self.may_have_promised() || !self.promise.lock().release(vote, clock::now()) {
-            return false;
-        }
+        let is_repeated = {
+            let mut promise = self.promise.lock();
+            let is_repeated = promise.released.is_some_and(|(released, _)| released == vote);
+            if !follows || !promise.release(vote, loss, clock::now()) {
+                return false;
+            }
+            is_repeated
+        };
         // A transfer to another replica is openraft's only way to end a lease.
-        self.raft.handle_transfer_leader(TransferLeaderRequest::new(vote, broker.0, None)).await.is_ok()
+        let transfer = TransferLeaderRequest::new(vote, broker.0, None);
+        is_repeated || self.raft.handle_transfer_leader(transfer).await.is_ok()
     }
 
     /// Must be held until openraft has a campaign or another's request for a vote. `None` within a lease.
@@ -95,8 +162,8 @@ mod tests {
         let (mut promise, leader, start) = (Promise::default(), Vote::new_committed(1, 0), Instant::now());
         let at = |ms| start + Duration::from_millis(ms);
         assert!(promise.admit(&leader, at(175), at(500)));
-        assert!(!promise.release(leader, at(174)));
-        assert!(promise.release(leader, at(175)));
+        assert!(!promise.release(leader, Loss::Disconnected, at(174)));
+        assert!(promise.release(leader, Loss::Disconnected, at(175)));
         let deciding = promise.decide(&leader, at(175)).unwrap();
         assert!(!promise.admit(&leader, at(350), at(675)));
         drop(deciding);
@@ -104,5 +171,29 @@ mod tests {
         assert!(promise.decide(&leader, at(699)).is_none());
         assert!(promise.decide(&leader, at(700)).is_some());
         assert!(promise.decide(&Vote::new(2, 1), at(300)).is_some());
+    }
+
+    #[test]
+    fn only_a_leader_that_confirms_its_reads_is_released_at_once() {
+        let (earlier, leader, start) = (Vote::new_committed(1, 0), Vote::new_committed(2, 1), Instant::now());
+        let at = |ms| start + Duration::from_millis(ms);
+        let table = [
+            (vec![(leader, true)], Loss::Gone, true, "it is gone"),
+            (vec![(leader, true)], Loss::Disconnected, false, "it may reconnect"),
+            (vec![(leader, false)], Loss::Gone, false, "it has lease reads, or runs 0.8.0"),
+            (vec![], Loss::Gone, false, "it was last heard before the restart"),
+            (vec![(earlier, true)], Loss::Gone, false, "only its predecessor was heard"),
+            (vec![(leader, false), (earlier, true)], Loss::Gone, false, "its predecessor was heard late"),
+            (vec![(earlier, false), (leader, true)], Loss::Gone, true, "its predecessor had lease reads"),
+        ];
+        for (requests, loss, is_released, why) in table {
+            let mut promise = Promise::inheriting(Some(at(500)));
+            for (sender, confirms_reads) in requests {
+                promise.hear(&sender, confirms_reads);
+                assert!(promise.admit(&sender, at(175), at(500)));
+            }
+            assert_eq!(promise.release(leader, loss, at(1)), is_released, "{why}");
+            assert_eq!(promise.inherited_until.is_none(), is_released, "{why}");
+        }
     }
 }

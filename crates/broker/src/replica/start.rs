@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use super::leader_scope::Leadership;
 use super::members::MemberCache;
 use super::participation::{Participation, Stage};
+use super::promise::Promise;
 use super::quiescence::Quiescence;
 use super::reads::reliable_lease;
 use super::served::Served;
@@ -188,7 +189,7 @@ impl Host {
         let Stored { placement, since, mut log, reader, mut state_machine } = stored;
         let purged = purge_replaced(&mut log, &mut state_machine).await;
         purged.map_err(|error| BrokerError::LogFailed(error.to_string()))?;
-        let replication = ReplicationState::default();
+        let replication = ReplicationState::new(self.lease_reads);
         let network = Network {
             group: partition.0,
             me: self.node,
@@ -218,8 +219,8 @@ impl Host {
             participation: Participation::new(stage),
             differs_from: Mutex::default(),
             is_new: promised_until.is_none(),
-            promised_until,
-            promise: Mutex::default(),
+            promise: Mutex::new(Promise::inheriting(promised_until)),
+            directed_term: AtomicU64::new(0),
             votes_awaiting_fsync: Default::default(),
             granted: Mutex::default(),
             lease: self.lease,

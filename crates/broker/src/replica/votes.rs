@@ -73,9 +73,14 @@ impl Replica {
         self.is_new
     }
 
-    /// Whether a leader may still hold a lease from a response that this replica sent before it restarted.
-    pub fn may_have_promised(&self) -> bool {
-        self.promised_until.is_some_and(|until| clock::now() < until)
+    /// Records that a transfer is to decide who follows the leader of `term`.
+    pub fn note_directed(&self, term: u64) {
+        self.directed_term.fetch_max(term, Ordering::AcqRel);
+    }
+
+    /// Whether [`Self::note_directed`] was called for `term` or a later one.
+    pub fn was_directed_since(&self, term: u64) -> bool {
+        self.directed_term.load(Ordering::Acquire) >= term.max(1)
     }
 
     /// Marks a vote as awaiting fsync until the guard is dropped.

@@ -152,6 +152,7 @@ impl Client {
         wire::append_to_wire(self.group, stream.id, self.is_heartbeat, request)
             .map(|request| pb::AppendRequest {
                 read_lease_ms: self.state.read_lease.lock().declared_ms(),
+                confirms_reads: self.state.confirms_reads,
                 ..request
             })
             .map_err(|e| NetworkError::new(&e))

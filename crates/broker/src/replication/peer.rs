@@ -14,8 +14,8 @@ use evenkeel_protocol::internal::v1::integrity_client::IntegrityClient;
 use evenkeel_protocol::internal::v1::membership_client::MembershipClient;
 use evenkeel_protocol::internal::v1::raft_client::RaftClient;
 use evenkeel_protocol::{
-    AgentPrefix, Backoff, Dialer, MESSAGE_BYTES_MAX, NodeId, PrefixedChannel, is_refusal, unclaimed,
-    wire_version,
+    AgentPrefix, Backoff, Dialer, MESSAGE_BYTES_MAX, NodeId, PrefixedChannel, is_refusal, nobody_listens,
+    unclaimed, wire_version,
 };
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
@@ -26,6 +26,7 @@ use tonic::{Code, Status, Streaming};
 
 use super::in_flight::InFlightCounter;
 use super::peer_stream::{AppendStream, Frames, PeerStream};
+use super::presence::Presence;
 use super::progress::SLOWEST_BYTES_PER_S;
 use super::vote_checks::Votes;
 use crate::clock;
@@ -36,10 +37,13 @@ use crate::watermarks::{CallerInterceptor, LastReport, Watermarks};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A paused process or a cut link is detected within two of these.
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
+/// The first pause after a stream that has lasted. The next attempt shows whether the peer is gone, and writes wait
+/// for that.
+const RECONNECT_AFTER_LOSS: Duration = Duration::from_millis(2);
 const RECONNECT_MIN: Duration = Duration::from_millis(30);
 const RECONNECT_MAX: Duration = Duration::from_millis(750);
 /// Consecutive failed attempts to connect before a warning. Most peers that restart are back sooner.
-const FAILURES_BEFORE_WARNING: u32 = 15;
+const FAILURES_BEFORE_WARNING: u32 = 18;
 const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 /// The lease of a broker that has been silent for so long that no leader here relies on it.
@@ -51,6 +55,7 @@ type Responses = Streaming<pb::AppendResultFrame>;
 pub struct Peer {
     pub node: NodeId,
     pub address: String,
+    pub presence: Presence,
     channel: RwLock<PrefixedChannel>,
     connect: Box<dyn Fn() -> PrefixedChannel + Send + Sync>,
     stream: Mutex<Option<Arc<PeerStream>>>,
@@ -119,6 +124,7 @@ impl Peer {
         Ok(Arc::new(Self {
             node,
             address,
+            presence: Presence::default(),
             channel: RwLock::new(connect()),
             connect: Box::new(connect),
             stream: Mutex::new(None),
@@ -347,11 +353,15 @@ impl Peer {
         on_response: impl Fn(&pb::PulseAnswer),
         mut stop: Stop,
     ) {
-        let fresh = Backoff::new(RECONNECT_MIN, RECONNECT_MAX);
-        let mut backoff = fresh;
+        let mut backoff = Backoff::new(RECONNECT_MIN, RECONNECT_MAX);
         loop {
+            let began = clock::now();
             tokio::select! {
-                connected = self.run_stream(&on_response) => if connected { backoff = fresh },
+                connected = self.run_stream(&on_response) => if connected {
+                    let has_lasted = clock::now() - began >= RECONNECT_MIN;
+                    let first = if has_lasted { RECONNECT_AFTER_LOSS } else { RECONNECT_MIN };
+                    backoff = Backoff::new(first, RECONNECT_MAX);
+                },
                 () = stop.requested() => return,
                 () = self.retired() => return,
             }
@@ -428,6 +438,7 @@ impl Peer {
     }
 
     fn on_connect_error(&self, status: &Status) {
+        self.presence.set_port_closed(nobody_listens(status));
         self.knows_duplicate.store(status.code() == Code::AlreadyExists, Ordering::Relaxed);
         if status.code() == Code::Aborted {
             // The handshake or a check of watermarks has yet to finish, and reports its own errors.
@@ -476,6 +487,7 @@ impl Peer {
         *self.stream.lock() = Some(stream.clone());
         self.connections.fetch_add(1, Ordering::AcqRel);
         self.failures.store(0, Ordering::Relaxed);
+        self.presence.set_port_closed(false);
         self.knows_duplicate.store(false, Ordering::Relaxed);
         *self.responded_at.lock() = Some(clock::now());
         self.connected.send_replace(true);
@@ -519,6 +531,7 @@ impl Drop for Connection<'_> {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
     use tokio::net::TcpListener;
     use tokio_stream::wrappers::TcpListenerStream;
 
@@ -545,6 +558,24 @@ mod tests {
         let _ = serving.await;
         assert!(!peer.run_stream(&|_| {}).await);
         assert_eq!(connections.load(Ordering::Relaxed), 2);
+    }
+
+    #[tokio::test]
+    async fn a_closed_port_shows_that_a_peer_is_gone_and_a_reset_does_not() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let peer = Peer::at(NodeId(1), listener.local_addr().unwrap().to_string(), &Dialer::network());
+        let proxy = tokio::spawn(async move { while listener.accept().await.is_ok() {} });
+        assert!(!peer.run_stream(&|_| {}).await);
+        assert!(peer.presence.gone().now_or_never().is_none());
+        proxy.abort();
+        let _ = proxy.await;
+        // The channel may still hold a connection that the proxy has dropped.
+        let attempts = async {
+            while peer.presence.gone().now_or_never().is_none() {
+                assert!(!peer.run_stream(&|_| {}).await);
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(20), attempts).await.unwrap();
     }
 
     #[tokio::test]

@@ -3,6 +3,8 @@
 //! Every request declares it. A follower whose connection to the leader closes waits only that long before it
 //! helps to elect another. A leader with a distant majority needs the whole lease, since responses are old when they
 //! arrive. So the measured distance chooses what to declare, and safety rests on the declaration alone.
+//!
+//! A leader without lease reads declares one too, because it is also the time that the leader gets to reconnect.
 
 use std::time::{Duration, Instant};
 

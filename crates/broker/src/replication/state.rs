@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
-use evenkeel_protocol::NodeId;
+use evenkeel_protocol::{NodeId, has_bug};
 use evenkeel_raft_storage::TypeConfig;
 use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
@@ -37,12 +37,18 @@ pub struct ReplicationState {
     /// Tells who votes. Set once openraft runs.
     pub server_metrics: Arc<OnceLock<ServerMetrics>>,
     pub read_lease: Arc<Mutex<ReadLease>>,
+    /// As a leader, the replica serves no read from its lease. Its requests declare that.
+    pub confirms_reads: bool,
     pub positions: Arc<Mutex<Positions>>,
     /// When each follower last installed a snapshot from this replica.
     pub(super) snapshot_sent_at: Arc<Mutex<HashMap<NodeId, Instant>>>,
 }
 
 impl ReplicationState {
+    pub fn new(lease_reads: bool) -> Self {
+        Self { confirms_reads: !lease_reads || has_bug!(HideLeaseReads), ..Self::default() }
+    }
+
     /// Forgets what an earlier replica on that broker reported, before an empty one is added in its place.
     pub fn forget(&self, follower: NodeId) {
         self.positions.lock().forget(follower);

@@ -114,6 +114,7 @@ pub fn append_to_wire(
         heartbeat,
         close: false,
         read_lease_ms: 0,
+        confirms_reads: false,
         vote: Some(vote_to_wire(&request.vote)),
         prev_log_id: request.prev_log_id.as_ref().map(log_id_to_wire),
         leader_commit: request.leader_commit.as_ref().map(log_id_to_wire),

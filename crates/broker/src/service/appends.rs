@@ -27,9 +27,11 @@ use crate::election::elector::Elector;
 use crate::election::ticker;
 use crate::registry::Registry;
 use crate::replica::Replica;
+use crate::replica::promise::Declaration;
 use crate::replica::spans::FollowerSpans;
 use crate::replication::coalesce::coalesce;
 use crate::replication::network::IN_FLIGHT_REQUESTS_MAX;
+use crate::replication::presence::InboundStream;
 use crate::replication::vote_checks::ROUNDS_IN_FLIGHT_MAX;
 use crate::replication::wire;
 use crate::watermarks::Caller;
@@ -49,6 +51,7 @@ pub fn receive(
     let (results, results_rx) = mpsc::channel(RESULTS_MAX);
     let (node_heartbeats, node_heartbeats_rx) = mpsc::channel(NODE_HEARTBEATS_MAX);
     let (vote_checks, vote_checks_rx) = mpsc::channel(ROUNDS_IN_FLIGHT_MAX);
+    let peer = caller.as_ref().and_then(|caller| service.peers.get(caller.node));
     let receiver = Receiver {
         service: service.clone(),
         results,
@@ -59,6 +62,7 @@ pub fn receive(
         heard: None,
         sent_entries: None,
         streams: HashMap::new(),
+        _presence: peer.map(|peer| peer.presence.inbound_stream()),
     };
     tokio::spawn(receiver.run(inbound));
     result_frames(results_rx, node_heartbeats_rx, vote_checks_rx)
@@ -121,6 +125,8 @@ struct Receiver {
     sent_entries: Option<Replaced>,
     /// Open replication streams: (group, stream) to the queue that openraft reads.
     streams: HashMap<(u32, u64), OpenStream>,
+    /// Dropped last, so that the broker counts as gone only once its partitions have unquiesced.
+    _presence: Option<InboundStream>,
 }
 
 impl Drop for Receiver {
@@ -263,13 +269,13 @@ impl Receiver {
         if grows && self.service.free_space.headroom() == Headroom::Exhausted {
             return self.refuse_for_full_disk(group, stream);
         }
-        let read_lease_ms = request.read_lease_ms;
+        let declaration = Declaration::of(&request);
         let request = match wire::append_from_wire(request) {
             Ok(request) => request,
             Err(error) => return Some(unavailable(group, stream, error.to_string())),
         };
         if let Some(refusal) =
-            refusal(replica, &request).or_else(|| replica.admit_leader(&request.vote, read_lease_ms))
+            refusal(replica, &request).or_else(|| replica.admit_leader(&request.vote, declaration))
         {
             self.streams.remove(&key);
             return Some(unavailable(group, stream, refusal));
@@ -372,13 +378,13 @@ async fn heartbeat(
         return unavailable(group, stream, not_hosted(group));
     };
     replica.metrics().append_received();
-    let read_lease_ms = request.read_lease_ms;
+    let declaration = Declaration::of(&request);
     let request = match wire::append_from_wire(request) {
         Ok(request) => request,
         Err(error) => return unavailable(group, stream, error.to_string()),
     };
     if let Some(refusal) =
-        refusal(replica, &request).or_else(|| replica.admit_leader(&request.vote, read_lease_ms))
+        refusal(replica, &request).or_else(|| replica.admit_leader(&request.vote, declaration))
     {
         return unavailable(group, stream, refusal);
     }

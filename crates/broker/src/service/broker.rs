@@ -169,6 +169,9 @@ impl broker_server::Broker for BrokerService {
             let detail = unknown_partition(request.partition_id).detail;
             return Ok(Response::new(pb::StepDownResponse { result, detail, ..Default::default() }));
         };
+        if let Some(epoch) = replica.leads() {
+            replica.note_directed(epoch.term);
+        }
         let purpose = Purpose::Plan(request.candidates.iter().copied().map(NodeId).collect());
         let response = self.transfers.within(&request).step_down(&replica, request.term, purpose).await;
         Ok(Response::new(response))

@@ -100,6 +100,13 @@ fn ends_lease(replica: &Replica, request: &VoteRequest<evenkeel_raft_storage::Ty
     request.leadership_transfer_from.is_some_and(|from| Some(from) >= replica.log().vote())
 }
 
+/// Whether the candidate cannot win, because it needs the vote of this replica, which has a longer log.
+fn blocks_candidate(replica: &Replica, request: &VoteRequest<evenkeel_raft_storage::TypeConfig>) -> bool {
+    request.last_log_id < replica.log().state().last_log_id
+        && replica.replica_set().contains(NodeId(request.vote.leader_id.node_id))
+        && replica.is_needed_for_quorum()
+}
+
 /// openraft lets any replica campaign after TimeoutNow, even a learner.
 fn may_lead(replica: &Replica) -> bool {
     if has_bug!(TransferToLearner) {
@@ -155,6 +162,9 @@ impl raft_server::Raft for RaftService {
         if replica.participation().withholds_vote(&decoded.vote, decoded.last_log_id) {
             return Err(has_no_vote(request.group));
         }
+        if request.pre_vote && blocks_candidate(replica, &decoded) {
+            self.elector.go_next(replica.partition());
+        }
         let deciding = replica.begin_deciding();
         if deciding.is_none() && !ends_lease(replica, &decoded)
             || self.must_reject(replica, &decoded, request.pre_vote)
@@ -208,6 +218,7 @@ impl raft_server::Raft for RaftService {
             wire::transfer_from_wire(&request).map_err(|e| Status::invalid_argument(e.to_string()))?;
         if is_target {
             replica.metrics().election_began();
+            replica.note_directed(request.from_leader.map_or(0, |leader| leader.term));
             if let Some(last) = decoded.last_log_id() {
                 let positions = request.positions.iter().map(|known| (NodeId(known.node_id), known.index));
                 replica.receive_positions(*last, positions.collect());
@@ -240,7 +251,8 @@ impl raft_server::Raft for RaftService {
         let last_log_id = replica.log().state().last_log_id.as_ref().map(wire::log_id_to_wire);
         let vote = replica.log().given_vote().as_ref().map(wire::vote_to_wire);
         let ready = reason.is_empty();
-        Ok(Response::new(pb::ProbeResponse { ready, last_log_id, reason, vote, unready }))
+        let deprioritized = self.elector.is_deprioritized();
+        Ok(Response::new(pb::ProbeResponse { ready, last_log_id, reason, vote, unready, deprioritized }))
     }
 
     async fn standing(

@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
 use super::raft_service::RaftService;
+use crate::replica::promise::Declaration;
 use crate::replication::wire;
 
 /// The timeout for receiving a chunk, for storing it, and for installing the snapshot.
@@ -59,7 +60,7 @@ pub async fn receive(
         () = replica.stopped() => return Err(Status::unavailable(format!("the replica of partition {group} has stopped"))),
     };
     let snapshot = SnapshotOf::<TypeConfig, Snapshot> { meta, snapshot };
-    if let Some(refusal) = replica.admit_leader(&vote, 0) {
+    if let Some(refusal) = replica.admit_leader(&vote, Declaration::default()) {
         return Err(Status::unavailable(refusal));
     }
     let response = with_timeout("install", replica.raft().install_full_snapshot(vote, snapshot)).await?;

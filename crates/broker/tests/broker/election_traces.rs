@@ -7,6 +7,7 @@
 //! 100ms heard p1 b1 b2                         these heard the leader
 //! 100ms lead p1 b0                             b0 leads; `follow`: no longer
 //! 100ms campaign p1 b1                         b1 campaigned for another reason
+//! 100ms next p1 b2                             b2 refused a candidate that needs its vote and has a shorter log
 //! 100ms hold p1 b1 until=300ms                 a transfer is running; until=off: no longer
 //! 100ms deprioritize b0                        b0 campaigns last; `restore b0`: no longer
 //! 100ms quiesce p1 b1 on=b0                    b0 has quiesced p1: b1 trusts it while it hears b0
@@ -96,6 +97,9 @@ impl Cluster {
             match *name {
                 "heard" => {
                     schedule.heard(group, now);
+                }
+                "next" => {
+                    schedule.go_next(group);
                 }
                 "lead" => schedule.leading(group, true, now),
                 "follow" => schedule.leading(group, false, now),

@@ -40,7 +40,7 @@ async fn a_partition_quiesces_without_a_broker_which_returns_and_leads() {
     }
     assert_eq!(messages() - before, 0.0, "reads leave it quiesced");
 
-    cluster.network.0.lock().cuts.clear();
+    cluster.heal();
     sleep(SECOND).await;
     let [returned, leader] = [0, 1].map(|node| cluster.seen_by(node).unwrap());
     assert_eq!((returned.follows, returned.applied), (Some(elected), leader.applied));
