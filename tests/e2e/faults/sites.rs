@@ -76,14 +76,14 @@ async fn the_pause_of_a_distant_transfer_is_predicted_and_can_be_capped() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_next_priority_wins_although_it_is_distant() {
+async fn the_next_priority_leads_although_it_is_distant() {
     let spec = Spec::new(3, 4).fixed(&[&["0=3", "2=2", "1=1"][..]; 4]).broker("raft.lease", "2s");
     let mut cluster = Cluster::start(spec).await;
     move_last_away(&mut cluster, Duration::from_millis(200)).await;
     cluster.rebalance_until_balanced().await;
     cluster.wait_until_caught_up(2).await;
     cluster.kill(0);
-    assert_eq!(leads_per_broker(&cluster.wait_until_failed_over(0).await), [0, 0, 4]);
+    cluster.wait_for("the distant broker to lead", |view| leads_per_broker(view) == [0, 0, 4]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

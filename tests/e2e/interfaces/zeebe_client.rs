@@ -117,12 +117,10 @@ async fn zeebes_python_client_sees_leader_changes() {
     assert_eq!(pyzeebe.ask("healthcheck").await.unwrap()["serving"], true);
 
     cluster.kill(1);
-    let abandoned = cluster.wait_until_failed_over(1).await;
-    let led_by = |node| abandoned.partitions.iter().filter(|p| p.leader == Some(node)).count();
+    cluster.wait_until_failed_over(1).await;
     // As in Zeebe, a broker that cannot be reached is not listed.
-    let survivors = [(0, led_by(0)), (2, led_by(2))];
+    let survivors = [(0, 3), (2, 3)];
     counted(&mut pyzeebe, &cluster, "the survivors leading everything", &survivors).await;
-    assert_eq!(survivors.iter().map(|(_, leads)| leads).sum::<usize>(), 6);
 
     cluster.restart(1);
     cluster.wait_until_caught_up(1).await;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use evenkeel_protocol::PartitionId;
+use evenkeel_protocol::{PartitionId, SYSTEM_GROUP};
 
 use super::parts::Parts;
 use super::tasks::Tasks;
@@ -17,16 +17,19 @@ use crate::registry::Registry;
 use crate::replica::Replica;
 use crate::replication::peer::Peer;
 use crate::replication::read_lease::short_lease;
+use crate::transfer::after_election::PriorityTransfers;
 
 pub struct Drivers {
     parts: Arc<Parts>,
+    priority_transfers: Arc<PriorityTransfers>,
     of_peers: Tasks,
     of_replicas: BTreeMap<PartitionId, Tasks>,
 }
 
 impl Drivers {
     pub fn new(parts: Arc<Parts>, tasks: Tasks) -> Self {
-        Self { parts, of_peers: tasks, of_replicas: BTreeMap::new() }
+        let priority_transfers = PriorityTransfers::new(parts.transfers.clone(), parts.elector.clone());
+        Self { parts, priority_transfers, of_peers: tasks, of_replicas: BTreeMap::new() }
     }
 
     /// Keeps a peer connected until it is removed or replaced.
@@ -53,6 +56,10 @@ impl Drivers {
             tasks.spawn_to_end(exporting.clone().follow(replica.clone(), children));
         }
         tasks.spawn(joint::finish(replica.clone(), transfers.clone()));
+        // The system group's leader does not count for balance.
+        if self.parts.options.raft.priority_election && replica.partition() != SYSTEM_GROUP {
+            tasks.spawn(self.priority_transfers.clone().follow(replica.clone()));
+        }
         let follow = roles::follow(replica.clone(), elector.clone(), status.clone(), peers.clone());
         let (failed, followed) = (tasks.failed.clone(), replica.clone());
         tasks.spawn_to_end(async move {

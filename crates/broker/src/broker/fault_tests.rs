@@ -8,6 +8,7 @@ mod failover;
 mod idle;
 mod lag;
 mod moves;
+mod priorities;
 mod requests;
 mod stopping;
 mod transfers;

@@ -294,6 +294,11 @@ impl Transfers {
         targets::successor(replica.partition(), replica.node(), &willing, &self.policy).is_ok()
     }
 
+    /// Whether `node` is connected, and has caught up enough to take over from this leader.
+    pub(super) fn has_caught_up(&self, replica: &Replica, node: NodeId) -> bool {
+        targets::among(replica.partition(), &[node], &self.views(replica), &self.policy).is_ok()
+    }
+
     fn distance_to(&self, node: NodeId) -> Duration {
         self.peers.get(node).map_or(Duration::ZERO, |peer| peer.distance())
     }
