@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 import hpack
+
 import streamed
 from streamed import encode
 

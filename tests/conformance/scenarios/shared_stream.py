@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 
 from processes import until
 from proxy import HOLD, SHARED_STREAM, Proxy
-from stage import LONG_TTL_MS, NO_TIMEOUTS, heavy_scenario, scenario, scenario_for
+from stage import LONG_TTL_MS, NO_TIMEOUTS, heavy_scenario, scenario_for
 
 CALLERS = 16
 
