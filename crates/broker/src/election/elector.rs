@@ -246,6 +246,8 @@ impl Elector {
         let mut state = self.0.state.lock();
         self.note_heard(&mut state, partition);
         state.voted.insert(partition, now);
+        // The winner's lease takes over, which ends early if it crashes.
+        state.schedule.votes(partition.0, None);
         // A vote that took longer came too late.
         state.schedule.hold(partition.0, Some(now + took.min(VOTE_TIMEOUT)));
     }

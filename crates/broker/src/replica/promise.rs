@@ -125,7 +125,9 @@ impl Replica {
     /// Ends the lease of `broker`, if that leads and can serve no more reads. Returns whether it did.
     pub async fn release_leader(&self, broker: NodeId, loss: Loss) -> bool {
         let vote = self.raft.metrics().borrow_watched().vote;
-        let follows = vote.committed && vote.leader_id.node_id == broker.0;
+        // The metrics may not show yet that it has voted for a successor.
+        let is_current = self.log.vote().is_none_or(|own| own.leader_id == vote.leader_id);
+        let follows = vote.committed && vote.leader_id.node_id == broker.0 && is_current;
         let is_repeated = {
             let mut promise = self.promise.lock();
             let is_repeated = promise.released.is_some_and(|(released, _)| released == vote);

@@ -31,6 +31,17 @@ async fn only_the_leaders_lease_reads_delay_a_failover() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_leader_that_was_just_elected_is_replaced_as_fast() {
+    let cluster = Cluster::start(3).await;
+    cluster.step_down(0, &[1]).await;
+    let before = cluster.leader_of(|epoch| epoch.node == NodeId(1)).await;
+    sleep(MS(20)).await;
+    cluster.cut_off(1);
+    let after = timeout(MS(50), cluster.leader_of(|epoch| epoch > before)).await;
+    assert_eq!(after.map(|epoch| epoch.node), Ok(NodeId(0)));
+}
+
+#[tokio::test(start_paused = true)]
 async fn resets_depose_no_leader() {
     for latency in [None, Some(MS(30))] {
         let cluster = Cluster::start(3).await;
