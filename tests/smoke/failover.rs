@@ -33,8 +33,7 @@ async fn a_failover_spreads_leaders_and_loses_no_write() {
     cluster.wait_until_caught_up(0).await;
     cluster.rebalance_until_balanced().await;
     cluster.kill(0);
-    let topology = cluster.wait_until_failed_over(0).await;
-    assert_eq!(leads_per_broker(&topology), [0, 6, 6], "{:?}", leaders(&topology));
+    cluster.wait_for("even leaders", |topology| leads_per_broker(topology) == [0, 6, 6]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

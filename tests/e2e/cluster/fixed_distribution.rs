@@ -13,8 +13,9 @@ async fn fixed_priorities_decide_who_leads() {
     let expected = [(1, 2), (2, 2), (3, 1)].into();
     assert_eq!(leaders(&cluster.rebalance_until_balanced().await), expected);
     cluster.kill(2);
-    let topology = cluster.wait_until_failed_over(2).await;
-    assert_eq!(leaders(&topology), [(1, 1), (2, 1), (3, 1)].into(), "the next priority leads");
+    cluster
+        .wait_for("the next priority to lead", |view| leaders(view) == [(1, 1), (2, 1), (3, 1)].into())
+        .await;
     cluster.restart(2);
     cluster.wait_until_caught_up(2).await;
     assert_eq!(cluster.rebalance().await.header("rebalance-status"), Some("started"));
