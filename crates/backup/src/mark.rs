@@ -6,6 +6,7 @@ use std::time::Duration;
 use evenkeel_admin::output::note;
 use evenkeel_client::{Client, ClientError};
 use evenkeel_cluster::restore_source::RestoreSource;
+use evenkeel_protocol::v1::Fence;
 use serde_json::json;
 use tonic::Code;
 use xxhash_rust::xxh3::xxh3_64;
@@ -15,6 +16,9 @@ use crate::losses::Losses;
 
 /// A backup matters most when the system group does not respond, so it waits only this long for the mark.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// No pool can have this name. Gateways compare the token of such a fence with the id of the mark.
+const MARK_POOL: &str = "evenkeel/restore";
 
 /// `None` also if the cluster does not show the mark to this caller.
 pub async fn read(client: &Client) -> Result<Option<RestoreSource>, Error> {
@@ -50,6 +54,38 @@ pub async fn set(client: &Client, source: &RestoreSource) -> Result<Option<u64>,
             Err(Error::from(error).context("", format!("; no record was written: {remedy}")))
         }
     }
+}
+
+/// Derives a client whose writes are refused once the mark with this id is gone or replaced.
+///
+/// A write has one fence, so this takes the place of a job's. That cannot pass on any more: no shard is granted under the mark.
+pub async fn bind(writer: Client, id: Option<u64>) -> Result<Client, Error> {
+    let Some(id) = id else { return Ok(writer) };
+    Box::pin(writer.check_job()).await?;
+    let bound = writer.fenced(fence(id));
+    match Box::pin(bound.raise(&[])).await {
+        Ok(()) => Ok(Client::clone(&bound)),
+        // The gateway is older, and takes it for the fence of a pool.
+        Err(error) if has_reason(&error, "BAD_FENCE") || error.code() == Some(Code::Unimplemented) => {
+            Ok(writer)
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// What has become of the mark with this id, if the cluster is known not to have it any more.
+pub async fn why_gone(client: &Client, id: Option<u64>) -> Option<String> {
+    let bound = client.fenced(fence(id?));
+    let error = tokio::time::timeout(READ_TIMEOUT, Box::pin(bound.raise(&[]))).await.ok()?.err()?;
+    error.refusal().filter(|_| has_reason(&error, "BAD_RESTORE")).map(|refusal| refusal.message.clone())
+}
+
+fn fence(id: u64) -> Fence {
+    Fence { pool: MARK_POOL.to_owned(), shard: 0, token: id }
+}
+
+fn has_reason(error: &ClientError, reason: &str) -> bool {
+    error.refusal().is_some_and(|refusal| refusal.reason == reason)
 }
 
 /// For [`RestoreSource::until`].

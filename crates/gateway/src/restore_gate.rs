@@ -9,12 +9,21 @@
 use evenkeel_cluster::restore_source::RestoreSource;
 use evenkeel_cluster::topology::{SharedTopology, Topology};
 use evenkeel_controller::lost_writes::{RecoveryIds, is_unrestored};
+use evenkeel_protocol::v1::Fence;
 use evenkeel_protocol::{ClusterUuid, PartitionId};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use crate::links::limiter::Origin;
 use crate::refusals::{Lack, Refusal};
+
+/// No pool can have this name. A fence with it has the id of a restore's mark as its token.
+const MARK_POOL: &str = "evenkeel/restore";
+
+/// Whether the fence makes a write depend on the mark of its restore. It ends at the gateway: no partition stores it.
+pub(crate) fn is_of_mark(fence: &Fence) -> bool {
+    fence.pool == MARK_POOL
+}
 
 /// Which records a request is for.
 #[derive(Clone, Copy, Debug)]
@@ -29,6 +38,8 @@ pub(crate) enum Scope {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Restores {
     pub(crate) cluster: Option<ClusterUuid>,
+    /// The id of the unfinished restore.
+    pub(crate) mark: Option<u64>,
     /// Why the whole cluster is closed, if it is.
     pub(crate) whole: Option<Lack>,
     /// The recoveries that an operator has dealt with. `None` if the system group could not be read.
@@ -80,6 +91,11 @@ impl RestoreGate {
         let owners = topology.owners();
         let lost = topology.partitions.iter().filter(|view| is_unrestored(&restored, view));
         lost.filter(|view| !owners.is_waiting(view.id)).map(|view| (view.id.0, view.recovery_id)).collect()
+    }
+
+    /// Whether the last read has found the mark of this restore.
+    pub(crate) fn has_mark(&self, id: u64) -> bool {
+        self.known.borrow().as_ref().is_some_and(|known| known.mark == Some(id))
     }
 
     pub(crate) fn learn(&self, restores: Restores) {
@@ -156,7 +172,7 @@ mod tests {
         ];
         for (whole, restored, expected) in table {
             let gate = gate(None);
-            gate.learn(Restores { cluster: None, whole, restored: restored.map(RecoveryIds::from) });
+            gate.learn(Restores { whole, restored: restored.map(RecoveryIds::from), ..Restores::default() });
             for (scope, lack) in
                 [first, second, Scope::AllPartitions, Scope::Changes].into_iter().zip(expected)
             {
@@ -177,8 +193,9 @@ mod tests {
         gate.learn(Restores::default());
         let admit = || gate.admit(CLIENT, Scope::Changes, Instant::now() + Duration::from_secs(1));
         assert_eq!(admit().await, Err(Refusal::NoTopology));
-        let read =
-            async { gate.learn(Restores { cluster, whole: Some(Lack::RestoreAwaited), restored: None }) };
+        let read = async {
+            gate.learn(Restores { cluster, whole: Some(Lack::RestoreAwaited), ..Restores::default() })
+        };
         assert_eq!(tokio::join!(admit(), read).0, Err(Refusal::Lacks(Lack::RestoreAwaited)));
     }
 }

@@ -3,6 +3,7 @@
 //!
 //! The campaign runs this suite. A test belongs here if data is lost, damaged, copied or restored in it.
 
+mod abandoned;
 mod advice;
 mod backup_chains;
 pub mod backup_pages;

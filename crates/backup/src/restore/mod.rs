@@ -382,10 +382,17 @@ impl Restorer<'_> {
             ..typed
         };
         let awaited = RestoreSource { is_awaited: true, ..RestoreSource::default() };
-        let is_awaited = prepared.stays_awaited && mark::set(client, &awaited).await?.is_some();
+        let awaited_id = if prepared.stays_awaited { mark::set(client, &awaited).await? } else { None };
         let id =
             if self.is_whole() && !prepared.stays_awaited { mark::set(client, &source).await? } else { None };
-        if let Err(error) = self.write_records(client, prepared).await {
+        if let Err(error) = self.write_records(client, prepared, id.or(awaited_id)).await {
+            if let Some(why) = mark::why_gone(client, id.or(awaited_id)).await {
+                return Err(Error::Conflict(format!(
+                    "{why}, so it writes nothing more; so far: {}. Those records stay. Ask whoever has done that before \
+                     you run it again; `evenkeel health` shows an unfinished restore",
+                    self.tally.summary()
+                )));
+            }
             let remedy = match id {
                 Some(_) if source.closes => format!(
                     "Continue it with `{}`. Until then, or until `evenkeel restore --abandon`, the cluster serves no record{}",
@@ -425,7 +432,7 @@ impl Restorer<'_> {
             None => prepared.refilled.end(client).await?,
         }
         prepared.losses.report(&prepared.refilled);
-        if is_awaited {
+        if awaited_id.is_some() {
             prepared.explain_awaited();
         }
         Ok(())
@@ -453,14 +460,20 @@ impl Restorer<'_> {
         Ok(())
     }
 
-    async fn write_records(&self, client: &Client, prepared: &Prepared) -> Result<(), Error> {
+    async fn write_records(
+        &self,
+        client: &Client,
+        prepared: &Prepared,
+        mark_id: Option<u64>,
+    ) -> Result<(), Error> {
         let before = client.topology().await?.partitions;
+        let writer = mark::bind((self.guard)(client.clone()), mark_id).await?;
         prepared.plan.apply(client).await?;
         let progress = Progress::of_records(prepared.latest.count());
         let (count, existing, tally) = (self.writers, self.existing, Arc::clone(self.tally));
         let writers =
             Writers { count, existing, too_large: TooLarge::Fail, bar: progress.bar.clone(), tally };
-        writers.write(&(self.guard)(client.clone()), prepared.records()).await?;
+        writers.write(&writer, prepared.records()).await?;
         let mut lost = present::recovered_between(&before, &client.topology().await?.partitions);
         lost.retain(|id| self.only.as_ref().is_none_or(|only| only.overlaps(*id, prepared.cluster_count)));
         if lost.is_empty() {

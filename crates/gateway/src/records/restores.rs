@@ -72,7 +72,7 @@ impl RestoreFollower {
         *is_unmarked &= view.partitions.iter().all(|partition| partition.records == 0);
         let cluster = view.cluster_uuid;
         if *is_unmarked {
-            gate.learn(Restores { cluster, whole: Some(Lack::RestoreAwaited), restored: None });
+            gate.learn(Restores { cluster, whole: Some(Lack::RestoreAwaited), ..Restores::default() });
             let is_formed =
                 view.is_system_group_ready() && view.partitions.iter().all(|of| of.leader.is_some());
             if !is_formed || self.pools.await_restore().await.is_err() {
@@ -125,8 +125,14 @@ impl RestoreFollower {
             }
         };
         let (mark, restored) = tokio::join!(self.get::<Restore>(RESTORE_KEY, stale, deadline), restored);
-        let whole = mark?.and_then(|mark| lack_of(&RestoreSource::parse(&mark.source)));
-        Ok(Restores { cluster: view.cluster_uuid, whole, restored: Some(restored?) })
+        let mark = mark?;
+        let whole = mark.as_ref().and_then(|mark| lack_of(&RestoreSource::parse(&mark.source)));
+        Ok(Restores {
+            cluster: view.cluster_uuid,
+            mark: mark.map(|mark| mark.id),
+            whole,
+            restored: Some(restored?),
+        })
     }
 
     async fn get<T: DeserializeOwned>(

@@ -40,7 +40,7 @@ use crate::admission::watchers::Watchers;
 use crate::limit;
 use crate::options::{Limits, Options, bound};
 use crate::refusals::Refusal;
-use crate::restore_gate::Scope;
+use crate::restore_gate::{Scope, is_of_mark};
 use crate::rights::{Authentication, Rights, names_restore};
 
 pub(crate) type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
@@ -228,6 +228,9 @@ impl RecordsService {
         let Some(fence) = fence else { return Ok(()) };
         rights.require(Role::Write)?;
         rights.check_pool(Role::Write, &fence.pool)?;
+        if is_of_mark(fence) && self.router.restore_gate.has_mark(fence.token) {
+            return Ok(());
+        }
         // Until the fence is checked the write waits here, so it counts as in flight.
         let _permit = self.admit()?;
         self.fences.check(fence).await
@@ -244,6 +247,7 @@ impl RecordsService {
         check_request_id(request.request_id.as_ref())?;
         let WriteRequest { operations, request_id, fence } =
             self.router.wait_for_partitions(request, deadline).await?;
+        let fence = fence.filter(|fence| !is_of_mark(fence));
         let check = |admits_parted| {
             let (owners, rules) = (self.router.owners(), self.router.rules());
             batch_routes::check(&self.limits, &owners, rules.declared(), &operations, admits_parted)

@@ -18,7 +18,7 @@ use super::writes::Write;
 use crate::admission::limits::SEVERAL_PARTITIONS;
 use crate::links::limiter::Origin;
 use crate::refusals::Refusal;
-use crate::restore_gate::Scope;
+use crate::restore_gate::{Scope, is_of_mark};
 use crate::rights::Rights;
 
 const RECORDS_MAX: usize = 10_000;
@@ -81,8 +81,12 @@ impl RecordsService {
                 rights.check_batch(std::slice::from_ref(&operation))?;
                 by_partition.entry(partition).or_default().push((index, operation));
             }
-            let sender =
-                Sender { router: &self.router, origin: rights.origin(), fence: request.fence, deadline };
+            let sender = Sender {
+                router: &self.router,
+                origin: rights.origin(),
+                fence: request.fence.filter(|fence| !is_of_mark(fence)),
+                deadline,
+            };
             let mut batches = Vec::new();
             for (partition, records) in &by_partition {
                 batches.extend(records.chunks(BATCH_MAX).map(|batch| sender.send(*partition, batch)));

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use evenkeel_controller::pools::Pools;
+use evenkeel_controller::pools::{Pools, Refused};
 use evenkeel_protocol::internal::v1::{self as internal, Command};
 use evenkeel_protocol::v1::{Fence, RaiseFenceResponse};
 use evenkeel_protocol::{PartitionId, SYSTEM_GROUP, partition_of};
@@ -12,6 +12,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::records::router::{KnownRules, Router};
 use crate::refusals::Refusal;
+use crate::restore_gate::is_of_mark;
 
 /// Most partitions that one request writes to at once.
 const IN_FLIGHT_MAX: usize = 64;
@@ -20,6 +21,7 @@ const IN_FLIGHT_MAX: usize = 64;
 #[tonic::async_trait]
 pub(crate) trait FenceChecker: Send + Sync {
     /// Refuses a fence that no pool has granted. A partition that stored it would refuse the shard's owner.
+    /// Also refuses that of a restore whose mark is gone.
     async fn check(&self, fence: &Fence) -> Result<(), Refusal>;
 
     /// Refuses a key lock during a restore.
@@ -29,7 +31,17 @@ pub(crate) trait FenceChecker: Send + Sync {
 #[tonic::async_trait]
 impl FenceChecker for Pools {
     async fn check(&self, fence: &Fence) -> Result<(), Refusal> {
-        Ok(self.check_fence(fence).await?)
+        if !is_of_mark(fence) {
+            return Ok(self.check_fence(fence).await?);
+        }
+        // Boxed because it is large and rarely needed.
+        let mark = Box::pin(self.unfinished_restore()).await.map_err(Refused::from)?;
+        let problem = match mark {
+            Some(mark) if mark.id == fence.token => return Ok(()),
+            Some(_) => "another restore has taken the place of this one",
+            None => "this restore was abandoned, or another one has taken its place and ended",
+        };
+        Err(Refusal::invalid("BAD_RESTORE", "fence", problem))
     }
 
     async fn check_lock(&self, deadline: Instant) -> Result<(), Refusal> {
@@ -52,6 +64,9 @@ pub(crate) async fn raise(
     let partitions_count = router.partitions_count(deadline).await?;
     if let Some(&partition) = partition_ids.iter().find(|id| !(1..=partitions_count).contains(*id)) {
         return Err(Refusal::UnknownPartition { partition, partitions_count });
+    }
+    if is_of_mark(&fence) {
+        return Ok(RaiseFenceResponse { partition_ids: (1..=partitions_count).collect(), partitions_count });
     }
     let of_keys = keys.into_iter().map(|key| partition_of(&key, partitions_count).0);
     let partitions: BTreeSet<u32> = partition_ids.into_iter().chain(of_keys).collect();
