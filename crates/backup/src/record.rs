@@ -1,6 +1,6 @@
 //! Tells a cluster that a backup of it is safely stored.
 
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use evenkeel_admin::failure::Escaped;
 use evenkeel_admin::output::note;
@@ -32,7 +32,13 @@ pub async fn record(client: &Client, summary: &Summary) -> Result<(), Error> {
         begun_at_unix_seconds: begun_at.as_secs(),
         records: counts.listed,
     };
-    Ok(client.record_backup(request).await?)
+    client.record_backup(request).await?;
+    // The cluster tells backups apart by the second in which they began, so the next one must not begin in this one's.
+    let second = Duration::from_secs(1);
+    let next = Duration::from_secs(begun_at.as_secs()) + second;
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    tokio::time::sleep(next.saturating_sub(now).min(second)).await;
+    Ok(())
 }
 
 /// Returns whether the backup was recorded. It is good either way, and matters most when the cluster is unhealthy.

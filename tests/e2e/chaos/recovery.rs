@@ -108,7 +108,7 @@ impl Recovery {
                 exit = self.site.cli(command_in(way_on).unwrap()).await;
             }
             if let Some((_, way_on)) = exit.to_string().split_once("as they are with ")
-                && line == "restore --abandon"
+                && (line == "restore --abandon" || exit.to_string().contains("stays closed"))
             {
                 exit = self.site.cli(command_in(way_on).unwrap()).await;
             }

@@ -577,7 +577,8 @@ async fn a_recovery_of_0_6_0_gets_its_lost_writes() {
     .await;
     assert!(code == 1 && said.contains("before partition 1-2 lost data"), "{said}");
     let (code, said) = command(&cluster, &format!("{restore} --lost-writes")).await;
-    assert!(code == 0 && said.contains("19 updated"), "{said}");
+    // An application has changed one record since the recovery.
+    assert!(code == 1 && said.contains("19 updated") && said.contains("stays closed"), "{said}");
     let client = cluster.client();
     client.identify_as_restore();
     for record in client.list(ListQuery::default()).await.unwrap().records {

@@ -331,10 +331,11 @@ async fn a_found_disk_repairs_lost_writes_and_no_older_file_wins() {
     old.restart(2);
     until_succeeds(&old, "health").await;
 
-    let said = terminal.succeeds("evenkeel restore found --lost-writes 2>&1").await;
+    let said = terminal.fails("evenkeel restore found --lost-writes").await;
     assert_eq!(records(&old.client()).await, model.0);
     let listed = terminal.succeeds(said.split('`').find(|part| part.ends_with("--diff")).unwrap()).await;
     assert!(listed.lines().count() == 2 && listed.contains("since"), "{listed}");
+    terminal.succeeds(said.split('`').find(|part| part.ends_with("--abandon --partition 1")).unwrap()).await;
     until_lost_writes_are_owed(&old, false).await;
     drop(old);
 

@@ -81,7 +81,8 @@ async fn a_survivor_gets_exactly_the_writes_that_it_lacks() {
     let refused = terminal.fails("evenkeel restore early --partition 1-2 --overwrite").await;
     assert!(refused.contains("replaces 2 records") && refused.contains("--lost-writes"), "{refused}");
     assert!(terminal.succeeds("evenkeel restore early --lost-writes 2>&1").await.contains("lacks no write"));
-    // The deletes since the recovery stay known across a split.
+    // The deletes since the recovery stay known across a split, which a closed partition does not allow.
+    give_up_lost_writes(&cluster).await;
     until_succeeds(&cluster, "cluster set-partitions 4 --yes").await;
     let planned = terminal.succeeds(&format!("{restore} --dry-run")).await;
     assert!(planned.contains("2 written, 1 updated, 1 deleted, 4 kept"), "{planned}");
@@ -140,12 +141,13 @@ async fn a_second_recovery_from_one_copy_gets_the_later_backup_and_its_rules() {
             if rules.len() == 1 { Ok(()) } else { Err(format!("{rules:?}")) }
         })
         .await;
-        let told = terminal.succeeds("evenkeel restore /backup --lost-writes 2>&1 || echo incomplete").await;
-        assert_eq!(told.contains("incomplete"), round == 1, "{told}");
+        let told = terminal.fails("evenkeel restore /backup --lost-writes").await;
+        assert_eq!(told.contains("partition 1 stays closed"), round == 0, "{told}");
         assert_eq!(told.contains("keys differ from that backup"), round == 1, "{told}");
         assert_eq!(records(&cluster.client()).await, model.0);
-        // Only the operator knows that the first loss was repaired.
-        until_lost_writes_are_owed(&cluster, round == 1).await;
+        // Only the operator knows who has written since the recovery, and that the first loss was repaired.
+        until_lost_writes_are_owed(&cluster, true).await;
+        give_up_lost_writes(&cluster).await;
     }
 }
 

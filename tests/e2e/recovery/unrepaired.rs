@@ -29,11 +29,15 @@ async fn after_a_loss(folder: &std::path::Path, model: &mut Model) -> Cluster {
         model.write(&cluster, partition, "a=1 b=1").await;
     }
     Terminal::new(folder, &cluster, "").until_succeeds("evenkeel backup before.zst").await;
+    lose_both_partitions(&mut cluster).await;
+    cluster
+}
+
+async fn lose_both_partitions(cluster: &mut Cluster) {
     cluster.lose_disk(1);
     cluster.restart(1);
-    until_succeeds(&cluster, "cluster accept-loss --partition 1,2 --yes").await;
-    until_succeeds(&cluster, "health").await;
-    cluster
+    until_succeeds(cluster, "cluster accept-loss --partition 1,2 --yes").await;
+    until_succeeds(cluster, "health").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -105,4 +109,27 @@ async fn a_backup_or_disk_before_the_repair_leaves_its_new_cluster_closed() {
     }
     terminal.succeeds("evenkeel restore repaired.zst").await;
     assert_eq!((statuses(&new).await, records(&new.client()).await), (vec![404, 404], model.0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_records_of_an_older_backup_keep_their_partition_closed() {
+    let (folder, mut model) = (tempfile::tempdir().unwrap(), Model::default());
+    let mut cluster = Cluster::start(relaxed(3, 2).fixed(&[&["1=1"], &["1=1"]])).await;
+    cluster.wait_for_version("0.5").await;
+    let terminal = Terminal::new(folder.path(), &cluster, "");
+    for (file, changes) in [("early", "a=old b=old"), ("late", "a=new b= c=new")] {
+        for partition in [1, 2] {
+            model.write(&cluster, partition, changes).await;
+        }
+        terminal.until_succeeds(&format!("evenkeel backup {file}")).await;
+    }
+    lose_both_partitions(&mut cluster).await;
+    terminal.succeeds("evenkeel restore early --partition 2 --keep-existing 2>&1").await;
+    assert_eq!(statuses(&cluster).await, [503, 503]);
+
+    let refused = terminal.fails("evenkeel restore late --lost-writes").await;
+    assert!(refused.contains("partition 2 stays closed"), "{refused}");
+    assert_eq!(statuses(&cluster).await, [404, 503]);
+    terminal.succeeds("evenkeel restore late --lost-writes --partition 2 --overwrite 2>&1").await;
+    assert_eq!((statuses(&cluster).await, records(&cluster.client()).await), (vec![404, 404], model.0));
 }

@@ -89,7 +89,10 @@ pub async fn closer(
     let mut names: Vec<String> =
         followers.map(|it| format!("the continuous backup into {}", it.name)).collect();
     let full = Time::from_unix_ms(known.backup_begun_at_unix_ms);
-    if full > last.at() && (until > 0 || chains.iter().all(|chain| chain.full().time < full)) {
+    // The cluster knows only the second in which a backup began. So a full backup is compared by its beginning too.
+    let begun_at = last.header.begun_at.parse::<Time>().ok().filter(|_| last.header.previous.is_none());
+    let ours = begun_at.map_or(last.at(), |begun_at| begun_at.min(last.at()));
+    if full > ours && (until > 0 || chains.iter().all(|chain| chain.full().time < full)) {
         names.push(format!("the backup that began at {full}"));
     }
     Ok((!names.is_empty()).then(|| {

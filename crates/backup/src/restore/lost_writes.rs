@@ -59,6 +59,8 @@ struct Repaired {
     counts: Counts,
     /// The partitions that awaited their lost writes, and need no other backup.
     settled: BTreeSet<u32>,
+    /// The partitions with keys that were changed since the recovery, and stay different from the backup.
+    differing: BTreeSet<u32>,
 }
 
 impl Repaired {
@@ -143,13 +145,29 @@ impl LostWrites<'_> {
         let kind = if has_until { "note" } else { "warning" };
         closer.iter().flatten().for_each(|closer| note(format_args!("{kind}: the cluster {closer}")));
         let is_best = matches!(closer, Ok(None));
-        let settled = losses.filter(|id, _| is_best && done.iter().any(|of| of.settled.contains(&id)));
+        // These refuse applications, so an earlier restore has probably made the changes. But a gateway of release 0.8.0
+        // serves them, and so did any gateway before a second loss. Only the operator knows which state is right.
+        let disputed = losses.filter(|id, _| {
+            done.iter().find(|of| of.behind.contains_key(&id)).is_some_and(|of| of.differing.contains(&id))
+        });
+        let settled = losses
+            .without(&disputed)
+            .filter(|id, _| is_best && done.iter().any(|of| of.settled.contains(&id)));
         self.show(&done, output)?;
         if self.dry_run {
             losses.without(&settled).report(&Losses::default());
         } else {
             Box::pin(settled.end(self.client)).await?;
-            losses.report(&settled);
+            losses.without(&disputed).report(&settled);
+            if !disputed.is_empty() {
+                return Err(Error::Conflict(format!(
+                    "partition {0} stays closed, because keys that were written since its recovery differ from this \
+                     backup. If a restore of an older backup has written them, repeat this command for --partition {0} \
+                     with --overwrite. If applications have, accept the records as they are with `{1}`",
+                    listed(&disputed.partitions()),
+                    disputed.abandon_command()
+                )));
+            }
         }
         Ok(())
     }
@@ -233,7 +251,13 @@ impl LostWrites<'_> {
             losses.filter(|id, recovery| self.wants(id) && backup.combined.can_repair(id, count, recovery));
         let settled = settled.partitions();
         if behind.is_empty() {
-            return Ok(Repaired { at, behind, counts: Counts::default(), settled });
+            return Ok(Repaired {
+                at,
+                behind,
+                counts: Counts::default(),
+                settled,
+                differing: BTreeSet::new(),
+            });
         }
         let only = Only::among(behind.keys().copied().collect(), present.owners.clone())?;
         let plan = backup.plan(b"").for_cluster(client, true).await?;
@@ -256,13 +280,14 @@ impl LostWrites<'_> {
             writer: self.writer,
             prepared: &prepared,
             behind: &behind,
+            owners: &present.owners,
             overwrite,
             in_flight,
             dry_run: self.dry_run,
             lists: self.lists,
         };
         if overwrite || !knows_deletes && self.existing == Existing::Fail {
-            let Counts { written, updated, deleted, kept } =
+            let (Counts { written, updated, deleted, kept }, _) =
                 Repair { overwrite: false, dry_run: true, lists: false, ..repair }.run(&mut changed).await?;
             if overwrite {
                 note(format_args!(
@@ -282,11 +307,11 @@ impl LostWrites<'_> {
                 )));
             }
         }
-        let counts = repair
+        let (counts, differing) = repair
             .run(&mut changed)
             .await
             .map_err(|error| error.context("", "; the same command continues it"))?;
-        Ok(Repaired { at, behind, counts, settled })
+        Ok(Repaired { at, behind, counts, settled, differing })
     }
 
     fn show(self, done: &[Repaired], output: Output) -> Result<(), Error> {

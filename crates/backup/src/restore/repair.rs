@@ -5,12 +5,14 @@
 //!
 //! Every write is conditional on what was read, and itself gets a later position. So a repair can be repeated.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
 use evenkeel_admin::import::item::Item;
 use evenkeel_admin::window::Window;
 use evenkeel_client::{Client, Expect, ListQuery, Operation};
+use evenkeel_cluster::Owners;
 use evenkeel_cluster::chain::Positions;
 use evenkeel_protocol::v1::Consistency;
 use evenkeel_protocol::v2::Record;
@@ -48,6 +50,9 @@ enum Outcome {
     Written,
     Updated,
     Deleted,
+    /// It was changed between the recovery and the repair.
+    Changed,
+    /// It was changed during the repair, or is a lock that is held.
     Kept,
 }
 
@@ -58,7 +63,7 @@ impl Counts {
             Outcome::Written => self.written += 1,
             Outcome::Updated => self.updated += 1,
             Outcome::Deleted => self.deleted += 1,
-            Outcome::Kept => self.kept += 1,
+            Outcome::Changed | Outcome::Kept => self.kept += 1,
         }
     }
 }
@@ -72,6 +77,7 @@ pub struct Repair<'a> {
     pub prepared: &'a Prepared,
     /// Each with the position that the backup has for its keys.
     pub behind: &'a Positions,
+    pub owners: &'a Owners,
     /// Also undoes the changes since the recovery.
     pub overwrite: bool,
     pub in_flight: usize,
@@ -81,35 +87,44 @@ pub struct Repair<'a> {
 }
 
 impl Repair<'_> {
-    /// `changed` has the keys that were written or deleted since the recovery.
-    pub async fn run(self, changed: &mut KeySet) -> Result<Counts, Error> {
+    /// `changed` has the keys that were written or deleted since the recovery. Also returns the partitions in which such
+    /// keys stay different from the backup.
+    pub async fn run(self, changed: &mut KeySet) -> Result<(Counts, BTreeSet<u32>), Error> {
         if !self.dry_run {
             self.prepared.plan.apply(self.client).await?;
         }
         let (mut counts, mut backed_up) = (Counts::default(), KeySetBuilder::default());
+        let mut differing = BTreeSet::new();
         let progress = Progress::of_lines("compared");
         let window = &Window::default();
         let puts = self.prepared.records().map(|item| {
             let item = item?;
             backed_up.insert(&item.key)?;
             let is_changed = changed.contains(&item.key)?;
+            let partition = self.owners.of_key(&self.prepared.wanted.rules, &item.key).0;
             Ok::<_, Error>(Box::pin(async move {
                 let permit = window.admit(item.key.len() + item.value.len()).await;
                 let (client, writer) = (&permit.client(self.client), &permit.client(self.writer));
-                Repair { client, writer, ..self }.put(item, is_changed).await
+                Repair { client, writer, ..self }
+                    .put(item, is_changed)
+                    .await
+                    .map(|outcome| (partition, outcome))
             }))
         });
         let mut puts = stream::iter(puts).try_buffer_unordered(self.in_flight);
-        while let Some(outcome) = puts.try_next().await? {
+        while let Some((partition, outcome)) = puts.try_next().await? {
             progress.bar.inc(1);
+            if matches!(outcome, Outcome::Changed) {
+                differing.insert(partition);
+            }
             counts.add(outcome);
         }
         drop(puts);
         let mut backed_up = backed_up.finish()?;
         for partition in self.behind.keys() {
-            Box::pin(self.delete_others(*partition, &mut backed_up, &mut counts)).await?;
+            Box::pin(self.delete_others(*partition, &mut backed_up, &mut counts, &mut differing)).await?;
         }
-        Ok(counts)
+        Ok((counts, differing))
     }
 
     fn list_kept(self, side: &str, key: &[u8], value: &[u8], ttl_ms: u64) -> Result<(), Error> {
@@ -132,7 +147,7 @@ impl Repair<'_> {
             current => {
                 current.map_or(Ok(()), |it| self.list_kept(CLUSTER, &it.key, &it.value, it.ttl_ms))?;
                 self.list_kept(BACKUP, &key, &value, ttl_ms)?;
-                return Ok(Outcome::Kept);
+                return Ok(Outcome::Changed);
             }
         };
         let put = Operation::put(key, value, (ttl_ms > 0).then(|| Duration::from_millis(ttl_ms)));
@@ -145,6 +160,7 @@ impl Repair<'_> {
         partition_id: u32,
         backed_up: &mut KeySet,
         counts: &mut Counts,
+        differing: &mut BTreeSet<u32>,
     ) -> Result<(), Error> {
         let mut query = ListQuery { partition_id, page_size: PAGE_RECORDS_MAX, ..ListQuery::default() };
         loop {
@@ -158,7 +174,8 @@ impl Repair<'_> {
                     deletes.push(Operation::delete(record.key.clone()).only_if(unchanged(record)));
                 } else {
                     self.list_kept(CLUSTER, &record.key, &record.value, record.ttl_ms)?;
-                    counts.add(Outcome::Kept);
+                    counts.add(Outcome::Changed);
+                    differing.insert(partition_id);
                 }
             }
             let deletes = stream::iter(deletes).map(|delete| self.write(delete, Outcome::Deleted));
