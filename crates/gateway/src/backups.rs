@@ -21,13 +21,14 @@ use evenkeel_protocol::v3::{
 };
 use evenkeel_server::http::sender;
 use evenkeel_transport::Role;
-use tokio::sync::Semaphore;
+use tokio::sync::{Mutex, Semaphore};
 use tokio::time::Instant;
 use tonic::{Extensions, Request, Response, Status};
 
 use crate::records::restores::RestoreFollower;
 use crate::records::router::Router;
 use crate::records::service::RecordsService;
+use crate::records::writes::fences;
 use crate::refusals::Refusal;
 
 const SOURCE_BYTES_MAX: usize = 4096;
@@ -41,12 +42,33 @@ pub(crate) struct BackupsService {
     pub(crate) audit: Audit,
     /// One report is stored at a time, so that callers who may only read cannot flood the system group.
     pub(crate) reporting: Semaphore,
+    /// The recoveries after which this gateway has raised the fences again. It is held meanwhile.
+    pub(crate) fenced: Arc<Mutex<RecoveryIds>>,
 }
 
 impl BackupsService {
     async fn unfinished_restore(&self) -> Result<Option<Restore>, Refusal> {
         self.router.require_uuid(Instant::now() + self.router.park_timeout).await?;
         Ok(self.pools.unfinished_restore().await.map_err(Refused::from)?)
+    }
+
+    /// Gives recovered partitions their fences back, before they serve again. Large pools may take longer than a call
+    /// waits, so it goes on in a task, and the repeated call finds it done.
+    async fn raise_fences(&self, settled: &RecoveryIds) -> Result<(), Refusal> {
+        let mut lacking = self.router.restore_gate.unrestored();
+        lacking.retain(|id, recovery| settled.get(id) == Some(&*recovery));
+        if lacking.is_empty() {
+            return Ok(());
+        }
+        let mut fenced = Arc::clone(&self.fenced).lock_owned().await;
+        lacking.retain(|id, recovery| fenced.get(id) != Some(&*recovery));
+        let (router, pools) = (Arc::clone(&self.router), self.pools.list().await?);
+        let raising = tokio::spawn(async move {
+            let partitions: Vec<u32> = lacking.keys().copied().collect();
+            fences::raise_grants(&router, &pools, &partitions).await.map(|()| fenced.extend(lacking))
+        });
+        // The task is cancelled only when the gateway stops.
+        raising.await.unwrap_or(Err(Refusal::NoTopology))
     }
 
     async fn record(&self, caller: &Extensions, action: &str, target: Option<String>, outcome: &str) {
@@ -103,6 +125,7 @@ impl Backups for BackupsService {
             None if has_better => RecoveryIds::new(),
             None => lost_writes::recovery_ids(&topology),
         };
+        self.raise_fences(&settled).await?;
         let opened = lost_writes::acknowledge(&self.store, &topology, settled).await;
         let opened = opened.map_err(|error| Refusal::from(Refused::from(error)))?;
         // No mark has the id 0. This comes last, because it waits until other gateways have seen both changes.

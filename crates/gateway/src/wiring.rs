@@ -161,6 +161,7 @@ impl Wired {
             store,
             audit,
             reporting: Semaphore::new(1),
+            fenced: Arc::default(),
         }
     }
 

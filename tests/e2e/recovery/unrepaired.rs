@@ -1,6 +1,7 @@
 //! A partition that may lack lost writes serves only once it is repaired or named, also in a cluster restored from it.
 
-use evenkeel_harness::{Cluster, http, relaxed};
+use evenkeel_client::JoinOptions;
+use evenkeel_harness::{Cluster, WAIT_TIMEOUT, http, relaxed};
 use evenkeel_protocol::partition_of;
 use http::Method;
 
@@ -132,4 +133,35 @@ async fn the_records_of_an_older_backup_keep_their_partition_closed() {
     assert_eq!(statuses(&cluster).await, [404, 503]);
     terminal.succeeds("evenkeel restore late --lost-writes --partition 2 --overwrite 2>&1").await;
     assert_eq!((statuses(&cluster).await, records(&cluster.client()).await), (vec![404, 404], model.0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_former_holder_of_a_lock_stays_fenced_after_a_loss() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::start(relaxed(3, 2).fixed(&[&["1=1"], &["1=1"]])).await;
+    cluster.wait_for_version("0.5").await;
+    let (terminal, client) = (Terminal::new(folder.path(), &cluster, ""), cluster.client());
+    Model::default().write(&cluster, 1, "a=1").await;
+    terminal.until_succeeds("evenkeel backup before.zst").await;
+    let lock = async || {
+        let mut options = JoinOptions::new("nightly", 1, "test");
+        // A busy machine must not end the lease.
+        options.timeout = WAIT_TIMEOUT;
+        client.lock_with(options).await.unwrap()
+    };
+    let first = lock().await;
+    let former = client.fenced(first.fence().clone());
+    first.release().await.unwrap();
+    let present = lock().await;
+
+    lose_both_partitions(&mut cluster).await;
+    terminal.succeeds("evenkeel restore before.zst --lost-writes --partition 1").await;
+    terminal.succeeds("evenkeel restore --abandon --partition 2").await;
+    for partition in [1, 2] {
+        let mut keys = (0..).map(|number| format!("result-{number}"));
+        let key = keys.find(|key| partition_of(key.as_bytes(), 2).0 == partition).unwrap();
+        let late = former.put(key.clone(), "former", None).await;
+        assert!(late.as_ref().is_err_and(evenkeel_client::ClientError::is_fenced), "{partition}: {late:?}");
+        present.put(key, "present", None).await.unwrap();
+    }
 }

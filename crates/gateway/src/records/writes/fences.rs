@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use evenkeel_api::pools::{Grant, Pool};
 use evenkeel_controller::pools::{Pools, Refused};
 use evenkeel_protocol::internal::v1::{self as internal, Command};
 use evenkeel_protocol::v1::{Fence, RaiseFenceResponse};
@@ -92,4 +93,25 @@ pub(crate) async fn raise(
 pub(crate) fn command(Fence { pool, shard, token }: Fence) -> Command {
     let trace = evenkeel_server::traces::command::field(evenkeel_server::traces::current()).into();
     Command { fence: Some(internal::Fence { pool, shard, token }), trace, ..Command::default() }
+}
+
+/// Raises the fence of every present grant in partitions that may have lost it. Its owner does not raise it again.
+pub(crate) async fn raise_grants(router: &Router, pools: &[Pool], partitions: &[u32]) -> Result<(), Refusal> {
+    let mut fences = Vec::new();
+    for pool in pools {
+        let grants = pool.members.iter().flat_map(|member| &member.owns);
+        fences.extend(grants.map(|&Grant { shard, token }| Fence { pool: pool.name.clone(), shard, token }));
+    }
+    for &id in partitions {
+        let raise = |fence| async move {
+            let deadline = Instant::now() + router.park_timeout;
+            match Box::pin(router.send_idempotent(PartitionId(id), command(fence), deadline)).await {
+                // A later owner has been there.
+                Err(Refusal::Fenced { .. }) => Ok(()),
+                raised => raised,
+            }
+        };
+        stream::iter(fences.clone()).map(Ok).try_for_each_concurrent(IN_FLIGHT_MAX, raise).await?;
+    }
+    Ok(())
 }

@@ -4,7 +4,7 @@
 
 pub(super) mod attempt;
 mod conditions;
-pub(super) mod fences;
+pub(crate) mod fences;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
