@@ -354,9 +354,9 @@ class Connection:
             exchange.fault = self._proxy.fault_for(exchange.path.encode() + exchange.request)
         if kind == DATA:
             exchange.response_bytes += len(content)
-        elif exchange.shared and exchange.has_response:
-            # The stream has ended.
-            exchange.shared.held.clear()
+        elif exchange.shared and exchange.shared.held:
+            # The gateway's status must not overtake a response, because it says that the rest was not started.
+            return self._reset(stream, exchange)
         if kind != DATA or not exchange.shared:
             return self._pass(stream, exchange, encoded)
         for message, part in exchange.shared.outbound.feed(content):

@@ -14,7 +14,7 @@ const CANCELLING: usize = 11;
 
 /// The scenarios with a mirror, a session of several puts, a name of several addresses, or a client that is stateful or
 /// closed during a call.
-const BEYOND_THE_COMMAND_LINE: usize = 63;
+const BEYOND_THE_COMMAND_LINE: usize = 61;
 
 /// The scenarios that need a client which sends each request once, as only Go's does.
 pub const PACED: usize = 6;
