@@ -107,7 +107,8 @@ pub(super) fn awaited(
         outcome.result == PartitionResult::LagTooHigh || outcome.reason == Some(Reason::PrimaryLagging);
     // These are failures of the leader, and say nothing about the target.
     let blames_leader =
-        outcome.result == PartitionResult::PauseFailed || outcome.reason == Some(Reason::NoLeader);
+        matches!(outcome.result, PartitionResult::PauseFailed | PartitionResult::LeaderInitializing)
+            || outcome.reason == Some(Reason::NoLeader);
     let waits = match shown_obstacle(topology, wanted) {
         // As in Zeebe, a broker that is down fails the run at once.
         Some(Obstacle::Ineligible | Obstacle::Unavailable) => false,

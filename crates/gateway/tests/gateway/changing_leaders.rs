@@ -42,9 +42,10 @@ async fn a_partition_that_balances_itself_is_not_moved() {
 
     let run = finished_run(&harness, &run).await;
     let reported = |id| (partition(&run, id)["result"].clone(), partition(&run, id)["currentLeader"].clone());
-    assert_eq!(reported(first), (json!("TRANSFERRED"), json!("1")), "{run}");
+    // The first was on its way to the next in line, and gets a second turn because broker 0 is back.
+    assert_eq!(reported(first), (json!("TRANSFERRED"), json!("0")), "{run}");
     assert_eq!(reported(second), (json!("ALREADY_LEADER"), json!("0")), "{run}");
-    assert_eq!(harness.cluster.step_downs(), [(2, first)]);
+    assert_eq!(harness.cluster.step_downs(), [(2, first), (1, first)]);
     harness.stop().await;
 }
 
