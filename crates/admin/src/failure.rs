@@ -37,7 +37,7 @@ Exit codes:
   3  the cluster is unreachable, or refused the request
   4  credentials or certificates were rejected
   5  timed out, or the outcome is unknown
-  6  partly done: a rebalance left leaders misplaced, a change was cancelled, or shards were declined
+  6  partly done: leaders stay misplaced, a change was cancelled, or shards were declined
   7  a rebalance or a cluster change is already running
  10  not healthy, or not safe
  11  not balanced
