@@ -53,6 +53,14 @@ pub async fn acknowledge(
     if waiting.is_empty() {
         return Ok(waiting);
     }
+    // A child that awaits its split gets its records from its parent, so it lacks nothing else.
+    let owners = topology.owners();
+    let parent = |child: u32| child.saturating_sub(topology.partitions_count / 2);
+    let children: RecoveryIds = current
+        .into_iter()
+        .filter(|(id, _)| owners.is_waiting(PartitionId(*id)) && settled.contains_key(&parent(*id)))
+        .collect();
+    settled.extend(children);
     let with_settled = |stored: Option<&RecoveryIds>| {
         let mut restored = stored.cloned().unwrap_or_default();
         restored.extend(&settled);
