@@ -6,6 +6,7 @@ use std::time::Duration;
 use evenkeel_admin::output::note;
 use evenkeel_client::{Client, ClientError};
 use evenkeel_cluster::restore_source::RestoreSource;
+use evenkeel_protocol::MARK_POOL;
 use evenkeel_protocol::v1::Fence;
 use serde_json::json;
 use tonic::Code;
@@ -16,9 +17,6 @@ use crate::losses::Losses;
 
 /// A backup matters most when the system group does not respond, so it waits only this long for the mark.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// No pool can have this name. Gateways compare the token of such a fence with the id of the mark.
-const MARK_POOL: &str = "evenkeel/restore";
 
 /// `None` also if the cluster does not show the mark to this caller.
 pub async fn read(client: &Client) -> Result<Option<RestoreSource>, Error> {

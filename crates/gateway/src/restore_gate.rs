@@ -10,15 +10,12 @@ use evenkeel_cluster::restore_source::RestoreSource;
 use evenkeel_cluster::topology::{SharedTopology, Topology};
 use evenkeel_controller::lost_writes::{RecoveryIds, is_unrestored};
 use evenkeel_protocol::v1::Fence;
-use evenkeel_protocol::{ClusterUuid, PartitionId};
+use evenkeel_protocol::{ClusterUuid, MARK_POOL, PartitionId};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use crate::links::limiter::Origin;
 use crate::refusals::{Lack, Refusal};
-
-/// No pool can have this name. A fence with it has the id of a restore's mark as its token.
-const MARK_POOL: &str = "evenkeel/restore";
 
 /// Whether the fence makes a write depend on the mark of its restore. It ends at the gateway: no partition stores it.
 pub(crate) fn is_of_mark(fence: &Fence) -> bool {

@@ -96,6 +96,10 @@ pub const BACKUP: &str = "evenkeel-backup";
 /// The header of a restore's calls. Like those of a backup, they are served while the cluster lacks records.
 pub const RESTORE: &str = "evenkeel-restore";
 
+/// No pool can have this name. A fence with it has the id of a restore's mark as its token. It is no header, because a
+/// restore sets its mark after its stream has opened.
+pub const MARK_POOL: &str = "evenkeel/restore";
+
 /// The header of a write stream whose client can do without it.
 pub const OPTIONAL_STREAM: &str = "evenkeel-optional-stream";
 
