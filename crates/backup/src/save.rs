@@ -1,5 +1,6 @@
 //! Takes a backup to standard output, to a file or to a directory. One that fails changes no existing backup.
 
+use std::fmt::Display;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -120,15 +121,20 @@ pub async fn wait_for_a_free_name(path: &Path) -> io::Result<()> {
 /// Makes sure that replacing the file at `path` with the backup `new` loses nothing.
 ///
 /// If the file is an intact backup that `new` does not supersede, it is kept under another name. If it also has more
-/// records, the recovery is probably still to come, and will look for it under its own name. So that is refused.
+/// records, the recovery is probably still to come, and will look for it under its own name. So that is refused. Nothing
+/// is known of any other content, so it is kept too.
 async fn protect(path: &Path, new: &Summary) -> Result<(), Error> {
     let (owned, name) = (path.to_owned(), shown(path));
     let old = match in_background(move || Part::check(owned, &mut |_| {})).await? {
         Ok(part) if part.checked.lines > 0 => part.checked.summary,
+        Ok(_) => return Ok(()),
         Err(error) if error.is_unreadable() => {
             return Err(error.context("", "; it was not replaced, because it may be the only copy of some records. Make it readable, or move it away"));
         }
-        _ => return Ok(()),
+        Err(_) if path.metadata().is_ok_and(|file| file.len() > 0) => {
+            return keep(path, new, "file", "it is no intact backup");
+        }
+        Err(_) => return Ok(()),
     };
     let Some(why) = still_needed(&old, new) else { return Ok(()) };
     // A cluster that cannot answer needs its backup all the more.
@@ -142,13 +148,19 @@ async fn protect(path: &Path, new: &Summary) -> Result<(), Error> {
             new.counts.listed
         )));
     }
+    keep(path, &old, "backup", why)
+}
+
+/// Gives the file a second name, with the time and the checksum of `named_after`.
+fn keep(path: &Path, named_after: &Summary, what: &str, why: impl Display) -> Result<(), Error> {
     let mut kept = path.as_os_str().to_owned();
-    kept.push(format!(".kept-{}-{:.8}", directory::compact(old.at().whole_second()), old.checksum));
+    let at = directory::compact(named_after.at().whole_second());
+    kept.push(format!(".kept-{at}-{:.8}", named_after.checksum));
     let kept = Path::new(&kept);
     std::fs::hard_link(path, kept)
         .or_else(|_| std::fs::rename(path, kept))
         .map_err(unwritable(&shown(kept)))?;
-    note(format_args!("the previous backup is kept as {}, because {why}", shown(kept)));
+    note(format_args!("the previous {what} is kept as {}, because {why}", shown(kept)));
     Ok(())
 }
 

@@ -188,8 +188,24 @@ async fn file_is_replaced_atomically() {
     save(&gateway, None).await.to_file(&path).await.unwrap();
     assert_eq!(restored(&std::fs::read(&path).unwrap()), there(&gateway));
     let expected = ["backup.jsonl", "backup.jsonl.of-tuesday.partial", "backup.jsonl.others.partial"];
-    let expected = expected.map(str::to_owned).into();
-    assert_eq!(names(directory.path()), expected, "only what a killed backup left is gone");
+    let others: Vec<_> =
+        names(directory.path()).into_iter().filter(|name| !name.contains(".kept-")).collect();
+    assert_eq!(others, expected, "only what a killed backup left is gone");
+}
+
+#[tokio::test]
+async fn a_file_that_is_no_backup_is_kept_unless_it_is_empty() {
+    let cut = &include_bytes!("../../../tests/fixtures/0.5.0/backup.jsonl")[..400];
+    for (content, expected) in [(&b"[cluster]\n"[..], 1), (cut, 1), (b"", 0)] {
+        let directory = tempfile::tempdir().unwrap();
+        let (gateway, path) = (busy(0), directory.path().join("file"));
+        std::fs::write(&path, content).unwrap();
+        save(&gateway, None).await.to_file(&path).await.unwrap();
+        assert_eq!(restored(&std::fs::read(&path).unwrap()), there(&gateway));
+        let kept = names(directory.path()).into_iter().filter(|name| name != "file");
+        let kept: Vec<_> = kept.map(|name| std::fs::read(directory.path().join(name)).unwrap()).collect();
+        assert_eq!(kept, vec![content; expected]);
+    }
 }
 
 #[tokio::test]
