@@ -1,11 +1,13 @@
 //! Takes a key and a value from a JSON object.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use evenkeel_protocol::TTL_MS;
+use serde::de::{Deserializer, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
 use super::selection::{Format, NAMES_SHOWN_MAX, name_list};
@@ -24,11 +26,33 @@ type Pair = Result<(Bytes, Bytes), String>;
 pub struct Object<'a> {
     text: &'a str,
     fields: BTreeMap<String, &'a RawValue>,
+    /// The names that occur more than once, with different values.
+    ambiguous: BTreeSet<String>,
+}
+
+impl<'a> Visitor<'a> for Object<'a> {
+    type Value = Self;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a map")
+    }
+
+    fn visit_map<Members: MapAccess<'a>>(mut self, mut members: Members) -> Result<Self, Members::Error> {
+        while let Some((name, value)) = members.next_entry::<String, &RawValue>()? {
+            if self.fields.get(&name).is_some_and(|earlier| earlier.get() != value.get()) {
+                self.ambiguous.insert(name.clone());
+            }
+            self.fields.insert(name, value);
+        }
+        Ok(self)
+    }
 }
 
 impl<'a> Object<'a> {
+    /// Parses one JSON value, which must be an object.
     pub fn parse(text: &'a str) -> Result<Self, String> {
-        Ok(Self { text, fields: serde_json::from_str(text).map_err(not_json)? })
+        let empty = Self { text, fields: BTreeMap::new(), ambiguous: BTreeSet::new() };
+        serde_json::Deserializer::from_str(text).deserialize_map(empty).map_err(not_json)
     }
 
     fn has(&self, name: &str) -> bool {
@@ -138,9 +162,10 @@ impl<'a> Object<'a> {
 
     /// The TTL that `evenkeel list` shows, or 0.
     pub fn ttl_ms(&self) -> Result<u64, String> {
-        let Some(given) = self.find("ttlMs").filter(|given| !["null", "0"].contains(given)) else {
+        let given = if self.has("ttlMs") { self.require("ttlMs")? } else { "0" };
+        if ["null", "0"].contains(&given) {
             return Ok(0);
-        };
+        }
         given.parse().ok().filter(|ttl_ms| TTL_MS.contains(ttl_ms)).ok_or_else(|| {
             format!("field \"ttlMs\" is not a whole number from {} to {}", TTL_MS.start(), TTL_MS.end())
         })
@@ -178,14 +203,26 @@ impl<'a> Object<'a> {
     }
 
     fn require(&self, path: &str) -> Result<&'a str, String> {
-        self.find(path).ok_or_else(|| format!("no field {path:?}; it has {}", self.field_list()))
+        match self.look_up(path) {
+            Some((found, false)) => Ok(found),
+            Some((_, true)) => Err(format!("field {path:?} occurs twice, with different values; remove one")),
+            None => Err(format!("no field {path:?}; it has {}", self.field_list())),
+        }
     }
 
-    /// A field whose own name has a dot wins over a nested one.
+    /// The last value of a field.
     pub fn find(&self, path: &str) -> Option<&'a str> {
-        self.fields.get(path).map(|field| field.get()).or_else(|| {
+        self.look_up(path).map(|(found, _)| found)
+    }
+
+    /// Also returns whether the path is ambiguous. A field whose own name has a dot wins over a nested one.
+    fn look_up(&self, path: &str) -> Option<(&'a str, bool)> {
+        let own = |name: &str| Some((self.fields.get(name)?.get(), self.ambiguous.contains(name)));
+        own(path).or_else(|| {
             path.match_indices('.').find_map(|(dot, _)| {
-                Self::parse(self.fields.get(&path[..dot])?.get()).ok()?.find(&path[dot + 1..])
+                let (outer, is_outer_ambiguous) = own(&path[..dot])?;
+                let (found, is_ambiguous) = Self::parse(outer).ok()?.look_up(&path[dot + 1..])?;
+                Some((found, is_outer_ambiguous || is_ambiguous))
             })
         })
     }

@@ -48,6 +48,20 @@ fn a_line_is_stored_as_written_under_a_string_or_number() {
 }
 
 #[test]
+fn a_field_that_is_used_has_one_value() {
+    let twice =
+        |name| format!("Record line 1: field \"{name}\" occurs twice, with different values; remove one");
+    for (text, expected) in [
+        (r#"{"id":1,"id":2,"v":{"n":3}}"#, twice("id")),
+        (r#"{"id":1,"v":{"n":3,"n":4}}"#, twice("v.n")),
+        (r#"{"id":1,"v":{"n":3},"v":{"n":4}}"#, twice("v.n")),
+        (r#"{"id":1,"id":1,"v":{"n":3},"note":5,"note":6}"#, "1=3".to_owned()),
+    ] {
+        assert_eq!(read_with(text, &field("id", "v.n")), [expected]);
+    }
+}
+
+#[test]
 fn a_bad_line_spoils_no_other() {
     for (bad, expected) in [
         ("{", "not JSON: EOF while parsing an object at column 1"),
