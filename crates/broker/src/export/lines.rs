@@ -1,13 +1,14 @@
 //! A partition's changes as lines of JSON, which is what every exporter sends.
 //!
 //! ```text
-//! {"type":"put","partitionId":1,"position":17,"change":0,"version":1,"key":"a","value":"1"}
-//! {"type":"delete","partitionId":1,"position":18,"change":0,"version":1,"key":"a"}
-//! {"type":"gap","partitionId":1,"afterPosition":18,"firstPosition":900}
+//! {"type":"put","partitionId":1,"position":17,"change":0,"version":1,"key":"a","value":"1","clusterUuid":"…"}
+//! {"type":"delete","partitionId":1,"position":18,"change":0,"version":1,"key":"a","clusterUuid":"…"}
+//! {"type":"gap","partitionId":1,"afterPosition":18,"firstPosition":900,"clusterUuid":"…"}
 //! ```
 //!
 //! All changes of one write share its position. `change` numbers them, so that a receiver does not mistake
-//! the second for a duplicate of the first.
+//! the second for a duplicate of the first. Positions begin again in a new cluster, which may export to the same files and
+//! receivers. So each line names its cluster.
 //!
 //! Keys and values that are not UTF-8 are in `keyBase64` and `valueBase64`. A *gap* marks changes that were
 //! no longer retained, and are lost to this exporter.
@@ -17,7 +18,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::{BufMut, Bytes, BytesMut};
 use evenkeel_protocol::v1::watch_event;
 use evenkeel_protocol::v2::WatchEvent;
-use evenkeel_protocol::{PartitionId, Position};
+use evenkeel_protocol::{ClusterUuid, PartitionId, Position};
 use serde_json::{Map, Value, json};
 
 /// Lines that go together, in order.
@@ -34,30 +35,38 @@ pub struct Batch {
 }
 
 /// The lines of these changes, with all changes of each write; `None` if there are none.
-pub fn batch(partition: PartitionId, events: &[WatchEvent], up_to: Position) -> Option<Batch> {
+pub fn batch(
+    cluster: Option<ClusterUuid>,
+    partition: PartitionId,
+    events: &[WatchEvent],
+    up_to: Position,
+) -> Option<Batch> {
     let position = |event: &WatchEvent| event.record.as_ref().map(|record| record.position);
     let first = position(events.first()?).unwrap_or(up_to.0);
-    let mut lines = BytesMut::new();
+    let (mut lines, cluster) = (BytesMut::new(), cluster.map(|uuid| uuid.to_string()));
     for write in events.chunk_by(|one, next| position(one) == position(next)) {
         for (change, event) in write.iter().enumerate() {
-            put_line(&mut lines, &line(partition, change, event));
+            put_line(&mut lines, line(partition, change, event), cluster.as_deref());
         }
     }
     Some(Batch { partition, first: Position(first), up_to, lines: lines.freeze(), count: events.len() })
 }
 
 /// The line that reports a gap.
-pub fn gap(partition: PartitionId, after: Position, first: Position) -> Batch {
+pub fn gap(cluster: Option<ClusterUuid>, partition: PartitionId, after: Position, first: Position) -> Batch {
     let mut lines = BytesMut::new();
     let gap = json!({
         "type": "gap", "partitionId": partition.0, "afterPosition": after.0, "firstPosition": first.0,
     });
-    put_line(&mut lines, &gap);
+    put_line(&mut lines, gap, cluster.map(|uuid| uuid.to_string()).as_deref());
     let up_to = Position(first.0.saturating_sub(1));
     Batch { partition, first: Position(after.0 + 1), up_to, lines: lines.freeze(), count: 1 }
 }
 
-fn put_line(lines: &mut BytesMut, line: &Value) {
+fn put_line(lines: &mut BytesMut, mut line: Value, cluster: Option<&str>) {
+    if let Some(cluster) = cluster {
+        line["clusterUuid"] = cluster.into();
+    }
     lines.put_slice(line.to_string().as_bytes());
     lines.put_u8(b'\n');
 }
@@ -115,7 +124,7 @@ mod tests {
     #[test]
     fn each_change_and_each_gap_is_one_line() {
         let events = [event(watch_event::Kind::Put, b"\xff", 7), event(watch_event::Kind::Delete, b"k", 8)];
-        let batch = batch(PartitionId(1), &events, Position(9)).unwrap();
+        let batch = batch(None, PartitionId(1), &events, Position(9)).unwrap();
         assert_eq!((batch.first, batch.up_to, batch.count), (Position(7), Position(9), 2));
         let put = json!({
             "type": "put", "partitionId": 1, "position": 7, "change": 0, "version": 1, "keyBase64": "/w==",
@@ -124,16 +133,25 @@ mod tests {
         let delete =
             json!({"type": "delete", "partitionId": 1, "position": 8, "change": 0, "version": 1, "key": "k"});
         assert_eq!(parsed(&batch), [put, delete]);
-        assert!(super::batch(PartitionId(1), &[], Position(9)).is_none());
-        let gap = gap(PartitionId(1), Position(3), Position(9));
+        assert!(super::batch(None, PartitionId(1), &[], Position(9)).is_none());
+        let gap = gap(None, PartitionId(1), Position(3), Position(9));
         assert_eq!((gap.first, gap.up_to, gap.count), (Position(4), Position(8), 1));
+    }
+
+    #[test]
+    fn every_line_names_its_cluster() {
+        let (cluster, events) = (ClusterUuid::random(), [event(watch_event::Kind::Put, b"k", 7)]);
+        let changes = batch(Some(cluster), PartitionId(1), &events, Position(7)).unwrap();
+        for lines in [changes, gap(Some(cluster), PartitionId(1), Position(3), Position(9))] {
+            assert_eq!(parsed(&lines)[0]["clusterUuid"], cluster.to_string());
+        }
     }
 
     #[test]
     fn changes_of_one_write_are_numbered() {
         use watch_event::Kind::{Delete, Put};
         let events = [event(Put, b"k", 7), event(Delete, b"k", 7), event(Put, b"k", 7), event(Put, b"k", 8)];
-        let lines = parsed(&batch(PartitionId(1), &events, Position(8)).unwrap());
+        let lines = parsed(&batch(None, PartitionId(1), &events, Position(8)).unwrap());
         let place = |line: &Value| (line["position"].as_u64().unwrap(), line["change"].as_u64().unwrap());
         assert_eq!(lines.iter().map(place).collect::<Vec<_>>(), [(7, 0), (7, 1), (7, 2), (8, 0)]);
     }

@@ -202,6 +202,7 @@ impl Export<'_> {
             return Ok(false);
         }
         let (partition, after) = (self.replica.partition(), self.after);
+        let cluster = self.all.data.cluster_identity().uuid;
         let halvings = self.until_full.div_ceil(HALVED_FOR);
         let records_max = self.exporter.batch_records_max >> halvings;
         let bytes_max = (self.exporter.batch_bytes_max >> halvings).max(1);
@@ -221,7 +222,7 @@ impl Export<'_> {
                 let read = self.replica.reader().off_runtime(move |reader| {
                     let read = |after| reader.changes(Position(after), &[], records_max, bytes_max);
                     let Changes { events, up_to } = cached.or_else(read)?;
-                    Ok((lines::batch(partition, &events, up_to), up_to))
+                    Ok((lines::batch(cluster, partition, &events, up_to), up_to))
                 });
                 read.await.map_err(|_| ExportError::Stopping)?
             }
@@ -234,7 +235,7 @@ impl Export<'_> {
             }
             Err(ChangesError::Io(error)) => return Err(ExportError::Changes(error)),
             Err(ChangesError::OutOfRange { first_available: first }) => {
-                (lines::gap(partition, after, first), Some(first))
+                (lines::gap(cluster, partition, after, first), Some(first))
             }
         };
         let delivered = sink.deliver(self.all, self.exporter, &batch, permit).await;
