@@ -75,7 +75,13 @@ pub async fn follow_problems(cluster: &mut Cluster) -> Vec<String> {
         let found: Value = serde_json::from_str(&found).map_err(|error| error.to_string())?;
         let remedy = found["problems"][0]["fix"].as_str().unwrap().to_owned();
         // For a moment after a broker starts, its replicas are inactive and the gateway may miss others.
-        let (_, later, _) = run(cluster, "health --wait-healthy --for 3s --output json").await;
+        // After a rebuild, the remedy stays until the next election, and a second rebuild would be a second loss.
+        let stops = |remedy: &str| brokers_after("stop broker ", remedy);
+        let is_repeated = followed
+            .last()
+            .is_some_and(|last: &String| !stops(last).is_empty() && stops(last) == stops(&remedy));
+        let wait = if is_repeated { "12s" } else { "3s" };
+        let (_, later, _) = run(cluster, &format!("health --wait-healthy --for {wait} --output json")).await;
         if !later.contains(&found["problems"][0]["fix"].to_string()) {
             return Err(later);
         }
