@@ -38,6 +38,8 @@ use super::watch_stream::WatchStream;
 use super::write_stream::{Outstanding, Reply, WriteStream};
 use crate::options::OptionsError;
 
+/// Brokers report once a second.
+pub(super) const SILENCE_MAX: Duration = Duration::from_millis(1500);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A stream that the broker has not accepted within this time is tried again.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);

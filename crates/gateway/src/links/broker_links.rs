@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use evenkeel_cluster::Quorum;
 use evenkeel_cluster::map::MemberState;
 use evenkeel_cluster::topology::{Contact, Event, Listed};
 use evenkeel_protocol::{AgentPrefix, Dialer, NodeId};
@@ -10,7 +11,7 @@ use parking_lot::RwLock;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::broker_link::BrokerLink;
+use super::broker_link::{BrokerLink, SILENCE_MAX};
 use crate::options::OptionsError;
 
 /// Cheap to clone. Dropping the last clone closes everything.
@@ -98,6 +99,13 @@ impl BrokerLinks {
 
     pub(crate) fn get(&self, node: NodeId) -> Option<Arc<BrokerLink>> {
         self.by_node.read().get(&node).map(|open| Arc::clone(&open.link))
+    }
+
+    /// Whether so many members have missed a report that the rest are no majority.
+    pub(crate) fn lacks_majority(&self) -> bool {
+        let members = self.members();
+        let heard = members.iter().filter(|link| link.silent_for() <= SILENCE_MAX).count();
+        heard < Quorum::majority_of(members.len()).min(members.len())
     }
 
     /// The links to the brokers that are active or leaving.

@@ -16,13 +16,11 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Endpoint;
 
-use super::broker_link::BrokerLink;
+use super::broker_link::{BrokerLink, SILENCE_MAX};
 use super::broker_links::BrokerLinks;
 use crate::outcomes::Outcomes;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Brokers report once a second.
-const SILENCE_MAX: Duration = Duration::from_millis(1500);
 /// How much longer than a relayed call a direct one may take.
 const DIRECT_GRACE: Duration = Duration::from_millis(400);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);

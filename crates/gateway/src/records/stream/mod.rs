@@ -71,8 +71,6 @@ pub(crate) struct RequestStream<S> {
     isolated: BoxFuture<'static, ()>,
     /// Why the stream takes no more requests.
     ending: Option<fn() -> Refusal>,
-    /// A gateway that is isolated shows no progress, so that the client takes its requests elsewhere if it can.
-    is_isolated: bool,
     /// What the stream ends with.
     failure: Option<Status>,
     _open: Permit,
@@ -133,7 +131,6 @@ where
             partition_loads: PartitionLoads::default(),
             outbox: Outbox::new(Arc::clone(router)),
             pacing: None,
-            is_isolated: false,
             stopping: Box::pin(service.stopping.clone().cancelled_owned()),
             isolated: Box::pin(router.isolation.clone().begun()),
             ending: None,
@@ -283,8 +280,9 @@ where
     fn next_message(&mut self, cx: &mut Context<'_>) -> Option<(StreamedResponses, Option<MemoryPermit>)> {
         let ready = self.outbox.take();
         let Some(pacing) = &mut self.pacing else { return ready };
+        let is_cut_off = || self.service.router.links.lacks_majority();
         let (mut message, permit) =
-            ready.or_else(|| (!self.is_isolated && pacing.is_progress_due(cx)).then(Default::default))?;
+            ready.or_else(|| pacing.is_progress_due(cx, is_cut_off).then(Default::default))?;
         message.window = pacing.send(self.writes.load.capacity(), self.writes.replaying());
         Some((message, permit))
     }
@@ -329,7 +327,6 @@ where
                 this.ending = Some(|| Refusal::Stopping);
             } else if this.isolated.as_mut().poll(cx).is_ready() {
                 this.ending = Some(|| Refusal::Isolated);
-                this.is_isolated = true;
             }
             // A client that sends nothing more has lost nothing.
             if let Some(ending) = this.ending.filter(|_| this.inbox.is_open()) {

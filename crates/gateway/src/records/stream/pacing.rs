@@ -36,17 +36,23 @@ impl Pacing {
     }
 
     /// Whether to send a message although no response is ready. If not, the task is woken when one may be due.
-    pub(super) fn is_progress_due(&mut self, cx: &mut Context<'_>) -> bool {
+    ///
+    /// A gateway that `is_cut_off` shows no progress, so that the client takes its requests elsewhere if it can.
+    pub(super) fn is_progress_due(&mut self, cx: &mut Context<'_>, is_cut_off: impl Fn() -> bool) -> bool {
         if self.window.in_flight == 0 && !self.partial.exists() {
             self.owed_since = None;
             return false;
         }
-        let due = *self.owed_since.get_or_insert_with(Instant::now) + PROGRESS_INTERVAL;
+        let owed_since = self.owed_since.get_or_insert_with(Instant::now);
         while self.timer.as_mut().poll(cx).is_ready() {
-            if Instant::now() >= due {
-                return true;
+            let now = Instant::now();
+            if now >= *owed_since + PROGRESS_INTERVAL {
+                if !is_cut_off() {
+                    return true;
+                }
+                *owed_since = now;
             }
-            self.timer.as_mut().reset(due);
+            self.timer.as_mut().reset(*owed_since + PROGRESS_INTERVAL);
         }
         false
     }
@@ -154,5 +160,18 @@ mod tests {
             let claim = begin(&mut window, 3, bytes, Instant::now());
             assert_eq!(window.size(capacity, 0, claim.at), expected, "{bytes}, {capacity}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn progress_stops_while_the_gateway_is_cut_off() {
+        let (partial, began) = (PartialMessage::default(), Instant::now());
+        partial.set(true);
+        let (mut pacing, mended) = (Pacing::new(partial), began + 10 * PROGRESS_INTERVAL);
+        std::future::poll_fn(|cx| match pacing.is_progress_due(cx, || Instant::now() < mended) {
+            true => std::task::Poll::Ready(()),
+            false => std::task::Poll::Pending,
+        })
+        .await;
+        assert!((mended..mended + PROGRESS_INTERVAL).contains(&Instant::now()));
     }
 }
