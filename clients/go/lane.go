@@ -161,7 +161,12 @@ func (w *lane) openIfDue(now time.Duration) {
 	w.streams = append(w.streams, s)
 	w.identity = s.identity
 	w.passed = index
-	w.pause = min(w.silenceBound()<<min(opening, 4), openingIntervalMax)
+	interval := w.silenceBound()
+	if hasSilent {
+		// A proxy may send the new stream to the silent machine again.
+		interval /= 4
+	}
+	w.pause = min(interval<<min(opening, 6), openingIntervalMax)
 }
 
 // received takes a message of a stream.

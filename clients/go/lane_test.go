@@ -120,7 +120,7 @@ func TestASilentStreamKeepsItsRequestsUntilAnotherHasOpened(t *testing.T) {
 	c.pass(silenceMin)
 	unsent := c.get(time.Minute, 10)
 	c.expectTags(s)
-	c.pass(2 * time.Second)
+	c.pass(silenceMin)
 	c.expectOpened(0, 1, 2, 0)
 	if sent.wasLost || !slices.Equal(c.onNew, []bool{false, true, true, true}) {
 		t.Fatalf("lost: %v; on new connections: %v", sent.wasLost, c.onNew)
