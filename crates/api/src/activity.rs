@@ -33,8 +33,8 @@ pub struct ActivitySample {
     pub write_p99_ms: Option<f64>,
     /// The same for gets.
     pub read_p99_ms: Option<f64>,
-    /// The requests to this gateway that failed or were abandoned since the previous sample. A missing record and a
-    /// failed precondition do not count.
+    /// The clients' attempts at this gateway that failed or were abandoned since the previous sample. A missing record,
+    /// a failed precondition, an operator's request and one that waits by design, such as a campaign, do not count.
     pub failed_requests: u64,
     /// The lag of all followers and learners in log entries. Null if any is unknown.
     pub non_replicated_records: Option<u64>,

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use evenkeel_api::Open;
 use evenkeel_api::health::{Assessment, FindingKind};
+use evenkeel_protocol::internal::v1::CallerRequests;
 use evenkeel_protocol::v1::Role;
 use evenkeel_protocol::{NodeId, PartitionId};
 use evenkeel_server::recorders::{self, Server};
@@ -23,6 +24,12 @@ evenkeel_protocol::metric_table! {
         "Requests that failed, by gRPC status. Every series exists from the start, so a rate shows the first failure";
     histogram REQUEST_SECONDS = "evenkeel_gateway_request_seconds",
         "Time from a request's arrival to its response, parking included", &REQUEST_SECONDS_BUCKETS;
+    counter CALLER_REQUESTS = "evenkeel_gateway_caller_requests_total",
+        "Completed requests, by the name of the token or certificate";
+    counter CALLER_BYTES = "evenkeel_gateway_caller_bytes_total",
+        "Bytes of a caller's requests for records and their responses, and of the changes that its watches got";
+    counter CALLER_REFUSALS = "evenkeel_gateway_caller_refusals_total",
+        "A caller's requests that got an error other than NOT_FOUND or FAILED_PRECONDITION";
     gauge PARKED = "evenkeel_gateway_parked_requests", "Requests that wait for a partition's leader";
     gauge MEMORY_BUDGET = "evenkeel_gateway_memory_budget_bytes",
         "Size of each of the gateway's memory budgets, in bytes";
@@ -114,6 +121,24 @@ pub(crate) fn retire(gauge: &Gauge) {
 /// All series in Prometheus's text format, without the retired ones.
 pub(crate) fn render(prometheus: &PrometheusHandle) -> String {
     prometheus.render().split_inclusive('\n').filter(|line| !line.ends_with("} NaN\n")).collect()
+}
+
+/// The series of these callers. They have a recorder for one scrape, because the process's would keep every name for ever.
+pub(crate) fn render_callers(callers: Vec<CallerRequests>) -> String {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    metrics::with_local_recorder(&recorder, || {
+        describe_all();
+        for CallerRequests { name, requests, bytes, refusals } in callers {
+            // The exporter reads two backslashes as one, which could give two callers the same series.
+            let name = name.replace('\\', r"\\");
+            for (metric, total) in
+                [(CALLER_REQUESTS, requests), (CALLER_BYTES, bytes), (CALLER_REFUSALS, refusals)]
+            {
+                counter!(metric, "caller" => name.clone()).absolute(total);
+            }
+        }
+    });
+    recorder.handle().render()
 }
 
 /// The numbers that `atomix_role` uses.
@@ -213,6 +238,7 @@ static METHODS: LazyLock<Vec<MethodMetrics>> = LazyLock::new(|| {
 static FAILURES: AtomicU64 = AtomicU64::new(0);
 
 /// This process's failed requests so far, for the console. It counts the statuses that the dashboard's panel does.
+/// [`OTHER_METHOD`] is left out, or the console would chart its own polls.
 pub(crate) fn failures() -> u64 {
     FAILURES.load(Ordering::Relaxed)
 }
@@ -260,7 +286,7 @@ impl MethodMetrics {
         let create = || counter!(REQUESTS, "method" => self.method, "status" => code_name(code));
         self.by_code[code as usize].get_or_init(create).increment(1);
         self.failed[code as usize].iter().for_each(|failed| failed.increment(1));
-        if !matches!(code, Code::Ok | Code::NotFound | Code::FailedPrecondition) {
+        if self.method != OTHER_METHOD && !matches!(code, Code::Ok | Code::NotFound | Code::FailedPrecondition) {
             FAILURES.fetch_add(1, Ordering::Relaxed);
         }
     }
