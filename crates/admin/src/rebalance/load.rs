@@ -28,7 +28,7 @@ pub(super) fn brokers_table(plan: &Run) -> String {
     format!("{rows}\n")
 }
 
-/// The request that makes exactly the plan's moves. Noise may change a plan by load, and so its fingerprint.
+/// The request that makes exactly the plan's moves. Noise would change a plan by load that is made again.
 pub(super) fn pinned(plan: &Run, request: &RebalanceRequest) -> RebalanceRequest {
     let moves = plan.partitions.iter().filter(|partition| partition.result.is_none());
     let targets = moves.filter_map(|moved| Some((moved.partition_id, moved.to.as_ref()?.parse().ok()?)));
@@ -77,7 +77,7 @@ mod tests {
 note: too hot
 note: will be undone
 would move 1 of 1 partitions; plan f
-run just this plan: evenkeel rebalance --policy load --partition 4 --target 4=2";
+run just this plan: evenkeel rebalance --plan f --policy load --partition 4 --target 4=2";
         assert_eq!(plan_summary(&plan, &request, false), expected);
         let configured = plan_summary(&plan, &RebalanceRequest::default(), false);
         assert_eq!(configured, expected.replace(" --policy load", ""));

@@ -145,10 +145,8 @@ pub fn plan_summary(plan: &Run, request: &RebalanceRequest, is_balanced: bool) -
     text.push_str(&format!("; plan {fingerprint}"));
     let is_by_load = plan.policy == RunPolicy::Load;
     if moves > 0 {
-        let command = match is_by_load {
-            true => format!("evenkeel rebalance{}", flags_for(&pinned(plan, request))),
-            false => format!("evenkeel rebalance --plan {fingerprint}{}", flags_for(request)),
-        };
+        let flags = if is_by_load { flags_for(&pinned(plan, request)) } else { flags_for(request) };
+        let command = format!("evenkeel rebalance --plan {fingerprint}{flags}");
         text.push_str(&format!("\nrun just this plan: {}", suggestions::command(&command)));
     }
     let brokers = if is_by_load { brokers_table(plan) } else { String::new() };

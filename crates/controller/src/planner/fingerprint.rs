@@ -5,6 +5,9 @@
 //! for each replica its priority, and whether and why it cannot take over; and every decision with its
 //! reason. Left out are how far lag is below or above the threshold, record counts, loads, alternatives and
 //! sentences: they change with every write.
+//!
+//! Noise in the load changes the decisions of the policy `load`, so its plan is confirmed by a request that names
+//! each move. Both must have one fingerprint. It therefore covers the moves, but not how they were chosen.
 
 use xxhash_rust::xxh3::Xxh3;
 
@@ -13,7 +16,7 @@ use super::constraints::{Brokers, Constraints, Obstacle, obstacle};
 use super::decisions::{Decision, PartitionDecision};
 use super::plan_request::{PlanRequest, Policy};
 
-/// Returns 16 hexadecimal digits.
+/// Returns 16 hexadecimal digits. `request` is the caller's, even if an idle cluster was planned by another policy.
 pub(super) fn fingerprint(
     cluster: &ClusterView,
     request: &PlanRequest,
@@ -32,7 +35,11 @@ pub(super) fn fingerprint(
     hash.count(all_constraints.len());
     for (constraints, decision) in all_constraints.iter().zip(decisions) {
         hash.constraints(constraints, brokers, request);
-        hash.decision(decision);
+        match (request.policy, &decision.decision) {
+            (Policy::Load, Decision::Move { to, .. }) => hash.optional(Some(to.0)),
+            (Policy::Load, Decision::Stay | Decision::Skip) => hash.optional(None),
+            _ => hash.decision(decision),
+        }
     }
     format!("{:016x}", hash.0.digest())
 }
@@ -63,6 +70,9 @@ impl Fields {
         });
         self.number(request.replication_lag_bytes_max);
         self.optional(request.leaders_per_broker_max.map(u64::from));
+        if request.policy == Policy::Load {
+            return;
+        }
         self.optional(request.partitions.as_ref().map(|wanted| wanted.len() as u64));
         for partition in request.partitions.iter().flatten() {
             self.number(u64::from(partition.0));

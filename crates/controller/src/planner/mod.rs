@@ -52,9 +52,13 @@ pub fn plan(cluster: &ClusterView, request: &PlanRequest) -> Plan {
     if request.policy == Policy::Load && load::is_idle(cluster) {
         let by_priority = cluster.partitions.iter().any(|partition| partition.priority_election);
         let policy = if by_priority { Policy::Primary } else { Policy::EvenCount };
-        let fallback = plan(cluster, &PlanRequest { policy, ..request.clone() });
-        return Plan { note: Some(load::idle_note(policy)), ..fallback };
+        return Plan { note: Some(load::idle_note(policy)), ..plan_by(policy, cluster, request) };
     }
+    plan_by(request.policy, cluster, request)
+}
+
+fn plan_by(policy: Policy, cluster: &ClusterView, asked: &PlanRequest) -> Plan {
+    let request = &PlanRequest { policy, ..asked.clone() };
     let brokers = Brokers::new(cluster);
     let mut partitions: Vec<&PartitionState> = cluster.partitions.iter().collect();
     partitions.sort_by_key(|partition| partition.id);
@@ -86,7 +90,7 @@ pub fn plan(cluster: &ClusterView, request: &PlanRequest) -> Plan {
         .enumerate()
         .map(|(i, constraints)| evaluator.decide(i, constraints, &mut headroom, &mut projected))
         .collect();
-    let fingerprint = fingerprint::fingerprint(cluster, request, &brokers, &all_constraints, &decisions);
+    let fingerprint = fingerprint::fingerprint(cluster, asked, &brokers, &all_constraints, &decisions);
     let reached: Vec<Option<usize>> = all_constraints
         .iter()
         .zip(&decisions)

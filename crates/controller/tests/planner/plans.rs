@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use evenkeel_cluster::REPLICATION_LAG_BYTES_MAX;
+use evenkeel_cluster::{Load, REPLICATION_LAG_BYTES_MAX};
 use evenkeel_gateway_controller::planner::{ClusterView, Decision, PlanRequest, Policy, Reason, plan};
 use evenkeel_protocol::{NodeId, PartitionId};
 use proptest::prelude::*;
@@ -174,6 +174,31 @@ proptest! {
 }
 
 type Change = fn(&mut ClusterView);
+
+#[test]
+fn a_plan_by_load_that_is_confirmed_by_its_moves_survives_noise_only() {
+    // With no reads the cluster is idle, and planned by priorities.
+    for reads in [0, 1_000] {
+        let mut cluster = round_robin(3, 6, 3, 10);
+        for partition in &mut cluster.partitions {
+            (partition.leader, partition.load) = (Some(NodeId(0)), Load::per_second(reads, 0, 0));
+        }
+        let request = PlanRequest { policy: Policy::Load, ..PlanRequest::default() };
+        let shown = plan(&cluster, &request);
+        let targets: BTreeMap<_, _> =
+            shown.transfers.iter().map(|moved| (moved.partition, moved.to)).collect();
+        assert_eq!(targets.len(), 4);
+        let pinned = PlanRequest { partitions: Some(targets.keys().copied().collect()), targets, ..request };
+
+        cluster.partitions[0].load = Load::per_second(90_000, 0, 0);
+        assert_eq!(plan(&cluster, &pinned).fingerprint, shown.fingerprint);
+        let mut fewer = pinned.clone();
+        fewer.partitions.as_mut().unwrap().remove(&fewer.targets.pop_first().unwrap().0);
+        assert_ne!(plan(&cluster, &fewer).fingerprint, shown.fingerprint);
+        cluster.brokers[1].healthy = false;
+        assert_ne!(plan(&cluster, &pinned).fingerprint, shown.fingerprint);
+    }
+}
 
 #[test]
 fn relevant_inputs_change_the_fingerprint() {
