@@ -126,6 +126,10 @@ pub struct ChangeRequest {
     /// Doubles even though that parts keys which a recent batch wrote together. Absent in any response.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub break_batches: bool,
+    /// Start only if the plan still has this fingerprint, which a dry run reports. Absent in any response.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub plan: Option<String>,
 }
 
 /// Moves a replica. Without `from` it adds one, and without `to` it removes one.
@@ -184,6 +188,10 @@ pub struct Change {
     /// The partitions that get another preferred leader. Absent except in a dry run, and if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub preferred_leaders: Vec<PreferredLeaderChange>,
+    /// The fingerprint of the plan. Absent except in a dry run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub plan: Option<String>,
     /// The id of the leader rebalance with which it ended.
     pub rebalance_id: Option<u64>,
 }

@@ -108,8 +108,7 @@ fn with_command(cause: &Cause) -> Option<String> {
             )
         }
         Reason::PlanChanged => format!(
-            "the plan is {} now: the cluster has changed since the dry run; review the new one with \
-             `evenkeel rebalance --dry-run`",
+            "the plan is {} now: the cluster has changed since the dry run; review the new one with --dry-run",
             cause.plan.as_ref()?
         ),
         _ => return None,

@@ -43,6 +43,7 @@ pub fn change(status: ChangeStatus, copies: u32) -> Change {
         splits: Vec::new(),
         priorities: Vec::new(),
         preferred_leaders: Vec::new(),
+        plan: None,
         rebalance_id: None,
     }
 }

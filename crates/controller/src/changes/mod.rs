@@ -64,6 +64,8 @@ pub enum ChangeError {
     Refused(String),
     #[error("change {id} is running; wait for it, or run `evenkeel cluster cancel`")]
     Active { id: u64 },
+    #[error("the plan is {now} now: the cluster has changed since the dry run; look at a new one")]
+    PlanChanged { now: String },
     #[error("change {id} does not exist; `evenkeel cluster history` lists the last {JOBS_KEPT_MAX}")]
     Unknown { id: u64 },
     #[error(transparent)]

@@ -9,6 +9,7 @@ use evenkeel_cluster::map::{ClusterMap, GroupEntry, MemberState};
 use evenkeel_cluster::placement::{GroupPlan, Plan};
 use evenkeel_protocol::{NodeId, PartitionId, Priority};
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::stored_request::StoredRequest;
 use crate::jobs::Summary;
@@ -145,6 +146,16 @@ pub(super) fn from_plan(plan: Plan, map: &ClusterMap) -> (ChangeHead, Vec<GroupS
         ..ChangeHead::default()
     };
     (head, plan.groups.iter().map(|group| GroupSteps::new(group, map)).collect())
+}
+
+/// Hashes what a change would do to brokers, replicas and partitions, into 16 hexadecimal digits. Sizes and warnings
+/// are left out, because they change with every write.
+pub(super) fn fingerprint(head: &ChangeHead, plan: &[GroupSteps]) -> String {
+    let groups: Vec<_> = plan.iter().map(|group| (group.id, &group.swaps, &group.priorities)).collect();
+    let children: Vec<_> = head.pairs().map(|split| split.child).collect();
+    let effects = (&head.admit, &head.retire, head.replication_factor, &head.leader_zones, groups, children);
+    let bytes = serde_json::to_vec(&effects).expect("these are stored as JSON too");
+    format!("{:016x}", xxh3_64(&bytes))
 }
 
 impl GroupSteps {

@@ -41,6 +41,7 @@ pub(super) fn overview(head: &ChangeHead, status: ChangeStatus) -> Change {
         moves: Vec::new(),
         priorities: Vec::new(),
         preferred_leaders: Vec::new(),
+        plan: None,
         rebalance_id: end.and_then(|end| end.rebalance_id),
     }
 }

@@ -10,7 +10,7 @@ use evenkeel_cluster::{placement, words};
 use evenkeel_protocol::NodeId;
 use tokio::time::timeout;
 
-use super::model::{ChangeHead, Splits, from_plan};
+use super::model::{ChangeHead, Splits, fingerprint, from_plan};
 use super::refusals::{facts, refused_by_partitions, refused_by_topology, removes_failed};
 use super::{ChangeError, Changes, deferred, progress, schedule, splits};
 use crate::clock::timestamp;
@@ -29,6 +29,8 @@ struct How<'a> {
     caller: &'a str,
     key: Option<&'a str>,
     may_defer: bool,
+    /// The fingerprint that the plan must have.
+    confirmed: Option<&'a str>,
 }
 
 struct Planned {
@@ -42,8 +44,8 @@ impl Changes {
     /// Starts a change, or with `dry_run` only plans it. The same `key` gives the same change for a day.
     ///
     /// # Errors
-    /// If the request cannot work, or another change is running. Nothing has changed then, unless the error
-    /// says that the outcome is unknown.
+    /// If the request cannot work, its `plan` is out of date, or another change is running. Nothing has changed then,
+    /// unless the error says that the outcome is unknown.
     pub async fn start(
         &self,
         request: &ChangeRequest,
@@ -51,8 +53,9 @@ impl Changes {
         caller: &str,
         key: Option<&str>,
     ) -> Result<Change, ChangeError> {
-        self.start_with(request, How { dry_run, caller, key: key.filter(|_| !dry_run), may_defer: false })
-            .await
+        let (key, confirmed) = (key.filter(|_| !dry_run), request.plan.as_deref());
+        let request = ChangeRequest { plan: None, ..request.clone() };
+        self.start_with(&request, How { dry_run, caller, key, may_defer: false, confirmed }).await
     }
 
     /// Like [`Self::start`], but the change waits for new brokers that do not run yet, as in Zeebe. The returned moves
@@ -66,7 +69,7 @@ impl Changes {
         dry_run: bool,
         caller: &str,
     ) -> Result<Change, ChangeError> {
-        self.start_with(request, How { dry_run, caller, key: None, may_defer: true }).await
+        self.start_with(request, How { dry_run, caller, key: None, may_defer: true, confirmed: None }).await
     }
 
     async fn start_with(&self, request: &ChangeRequest, how: How<'_>) -> Result<Change, ChangeError> {
@@ -132,9 +135,17 @@ impl Changes {
         let (head, plan) = from_plan(plan, &next);
         let mut head =
             ChangeHead { id, request: request.into(), requested_by: caller.to_owned(), splits, ..head };
+        let fingerprint = fingerprint(&head, &plan);
+        if how.confirmed.is_some_and(|confirmed| confirmed != fingerprint) {
+            return Err(ChangeError::PlanChanged { now: fingerprint });
+        }
+        let fingerprint = dry_run.then_some(fingerprint);
         if is_empty {
             head.id -= 1;
-            return Ok(progress::at_rest(&head, &plan, ChangeStatus::Unchanged));
+            return Ok(Change {
+                plan: fingerprint,
+                ..progress::at_rest(&head, &plan, ChangeStatus::Unchanged)
+            });
         }
         if let Some(because) = refused_by_partitions(&topology) {
             return Err(ChangeError::Refused(because));
@@ -149,6 +160,7 @@ impl Changes {
         if dry_run {
             return Ok(Change {
                 preferred_leaders,
+                plan: fingerprint,
                 ..progress::at_rest(&head, &plan, ChangeStatus::Planned)
             });
         }

@@ -49,6 +49,7 @@ impl From<&ChangeRequest> for StoredRequest {
             priorities,
             partitions,
             break_batches: _,
+            plan: _,
         } = request.clone();
         let of_move = |ReplicaMove { partition_id, from, to, priority }| StoredMove {
             partition_id,
@@ -117,6 +118,7 @@ impl From<&StoredRequest> for ChangeRequest {
             priorities,
             partitions,
             break_batches: false,
+            plan: None,
         }
     }
 }

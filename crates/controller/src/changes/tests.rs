@@ -80,6 +80,29 @@ fn is_balanced(world: &World) -> bool {
         .all(|(entry, group)| entry.replicas[0].node == group.epoch.node)
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_change_starts_only_with_the_plan_that_was_confirmed() {
+    let (cluster, gateway) = cluster(4, 4, 3, 0).await;
+    let confirming =
+        |plan: &Change| format!(r#"{{"remove": [3], "plan": "{}"}}"#, plan.plan.as_ref().unwrap());
+    let shown = request(&gateway, r#"{"remove": [3]}"#, true, None).await.unwrap();
+    assert_eq!(request(&gateway, &confirming(&shown), true, None).await, Ok(shown.clone()));
+
+    // Partition 1 is on brokers 0, 1 and 2.
+    let moved = start(&gateway, r#"{"moves": [{"partitionId": 1, "from": 2, "to": 3}]}"#).await;
+    ended(&cluster, &gateway, moved).await;
+    let current = request(&gateway, r#"{"remove": [3]}"#, true, None).await.unwrap();
+    assert_eq!(current.copies, shown.copies + 1);
+    for dry_run in [true, false] {
+        let refused = request(&gateway, &confirming(&shown), dry_run, None).await;
+        assert_eq!(refused, Err(ChangeError::PlanChanged { now: current.plan.clone().unwrap() }));
+    }
+
+    let started = request(&gateway, &confirming(&current), false, Some("key")).await.unwrap();
+    assert_eq!((started.id, &started.moves), (moved + 1, &current.moves));
+    assert_eq!(request(&gateway, &confirming(&current), false, Some("key")).await.unwrap().id, started.id);
+}
+
 /// Runs a scenario once for every event of a change. It starts the change and waits for that event, and
 /// `interfere` does the rest.
 async fn at_every_step(

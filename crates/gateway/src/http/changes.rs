@@ -160,6 +160,9 @@ impl From<ChangeError> for ApiError {
             ChangeError::Invalid(_) => (StatusCode::BAD_REQUEST, Cause::default()),
             ChangeError::Refused(_) => (StatusCode::CONFLICT, Reason::ChangeRefused.into()),
             ChangeError::Active { id } => (StatusCode::CONFLICT, about(id, Reason::ChangeActive)),
+            ChangeError::PlanChanged { ref now } => {
+                (StatusCode::CONFLICT, Cause { plan: Some(now.clone()), ..Reason::PlanChanged.into() })
+            }
             ChangeError::Unknown { id } => (StatusCode::NOT_FOUND, about(id, Reason::UnknownChange)),
         };
         Self::new(status, error.to_string(), cause)

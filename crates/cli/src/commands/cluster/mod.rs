@@ -88,8 +88,8 @@ pub async fn run(part: Part, connection: &Connection) -> Result<(), Failure> {
             change(&api, &request, how, &[]).await
         }
         Part::SetPartitions(args) => {
-            let request = args.request(&api).await?;
-            let shown = Box::pin(args.confirm(&request, &api)).await?;
+            let mut request = args.request(&api).await?;
+            let shown = Box::pin(args.confirm(&mut request, &api)).await?;
             change(&api, &request, args.how, &shown).await
         }
         Part::Cancel { id, no_wait, wait } => cancel(&api, id, no_wait, wait).await,

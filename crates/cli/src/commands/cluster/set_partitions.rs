@@ -47,8 +47,13 @@ impl SetPartitionsArgs {
         })
     }
 
-    /// Returns the warnings that it has shown. Only a terminal is asked, so scripts need no `--yes`.
-    pub async fn confirm(&self, request: &ChangeRequest, api: &ClusterApi) -> Result<Vec<String>, Failure> {
+    /// Returns the warnings that it has shown. Only a terminal is asked, so scripts need no `--yes`. The request
+    /// then starts the plan that was shown, or nothing.
+    pub async fn confirm(
+        &self,
+        request: &mut ChangeRequest,
+        api: &ClusterApi,
+    ) -> Result<Vec<String>, Failure> {
         if self.yes || self.how.dry_run || !std::io::stdin().is_terminal() {
             return Ok(Vec::new());
         }
@@ -58,6 +63,7 @@ impl SetPartitionsArgs {
         if !plan.splits.is_empty() {
             confirmation::ask(&question, "nothing was changed")?;
         }
+        request.plan = plan.plan;
         Ok(plan.warnings)
     }
 }

@@ -193,7 +193,9 @@ impl From<ChangeError> for Failure {
     fn from(error: ChangeError) -> Self {
         let status = match &error {
             // Callers take a 409 to mean that they should wait for another change.
-            ChangeError::Invalid(_) | ChangeError::Refused(_) => StatusCode::BAD_REQUEST,
+            ChangeError::Invalid(_) | ChangeError::Refused(_) | ChangeError::PlanChanged { .. } => {
+                StatusCode::BAD_REQUEST
+            }
             ChangeError::Active { .. } | ChangeError::Store(SystemStoreError::Conflict { .. }) => {
                 StatusCode::CONFLICT
             }
