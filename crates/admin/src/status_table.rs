@@ -146,21 +146,21 @@ fn summary(topology: &TopologyResponse) -> String {
     parts.join("\n")
 }
 
-/// `up`, or everything that is unusual about the broker.
-pub fn broker_state(broker: &Broker) -> String {
-    let states = [
-        (!broker.reachable, absence(broker)),
-        (!broker.refused.is_empty(), "refused"),
-        (broker.disk_full, "disk full"),
-        (broker.disk_hangs, "disk hangs"),
-        (broker.state_damaged, "damaged"),
-        (!broker.quarantined_partitions.is_empty(), "quarantined"),
-        (!broker.disputed_partitions.is_empty(), "disputed"),
-        (broker.draining, "stopping"),
-        (broker.drained, "drained"),
-    ];
-    let states: Vec<&str> = states.into_iter().filter(|(so, _)| *so).map(|(_, state)| state).collect();
-    if states.is_empty() { "up".to_owned() } else { states.join(", ") }
+/// In the words of `evenkeel brokers`. The topology does not tell whether a disk is slow.
+fn broker_state(broker: &Broker) -> String {
+    let described = evenkeel_api::brokers::Broker {
+        reachable: broker.reachable,
+        refused: Some(broker.refused.clone()).filter(|why| !why.is_empty()),
+        disk_full: broker.disk_full,
+        disk_hangs: broker.disk_hangs,
+        state_damaged: broker.state_damaged,
+        quarantined_partitions: broker.quarantined_partitions.clone(),
+        disputed_partitions: broker.disputed_partitions.clone(),
+        stopping: broker.draining,
+        drained: broker.drained,
+        ..Default::default()
+    };
+    described.describe()
 }
 
 /// One row per replica.

@@ -46,6 +46,9 @@ pub struct Broker {
     pub port: u32,
     pub version: String,
     pub uuid: String,
+    /// For people: `up`, or everything that is unusual about it, such as `down, drained`.
+    #[serde(default)]
+    pub state: String,
     pub reachable: bool,
     pub drained: bool,
     /// Null if it is not drained. Absent except in the list of brokers.
@@ -81,6 +84,9 @@ pub struct Broker {
     pub disk_full: bool,
     /// Its disk does not respond, so it can neither vote nor persist writes.
     pub disk_hangs: bool,
+    /// Its disk takes long for an fsync, or is much slower than the others'. False while it is unreachable.
+    #[serde(default)]
+    pub disk_slow: bool,
     /// Its state database is corrupt, so it leads only if no other broker can. Stays true after it has exited.
     pub state_damaged: bool,
     /// Null without TLS, and while unknown.
@@ -95,6 +101,27 @@ pub struct Broker {
     /// Its replicas of these partitions differ from others, and no majority agrees.
     #[serde(default)]
     pub disputed_partitions: Vec<u32>,
+}
+
+impl Broker {
+    /// The `state` that follows from the other fields.
+    pub fn describe(&self) -> String {
+        let states = [
+            // A broker that is known to run is not down.
+            (!self.reachable, if self.refused.is_some() { "unreachable" } else { "down" }),
+            (self.refused.is_some(), "refused"),
+            (self.disk_full, "disk full"),
+            (self.disk_hangs, "disk hangs"),
+            (self.disk_slow, "disk slow"),
+            (self.state_damaged, "damaged"),
+            (!self.quarantined_partitions.is_empty(), "quarantined"),
+            (!self.disputed_partitions.is_empty(), "disputed"),
+            (self.stopping, "stopping"),
+            (self.drained, "drained"),
+        ];
+        let states: Vec<&str> = states.into_iter().filter(|(so, _)| *so).map(|(_, state)| state).collect();
+        if states.is_empty() { "up".to_owned() } else { states.join(", ") }
+    }
 }
 
 /// What a data directory holds.

@@ -5,9 +5,7 @@ use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::{Output, PrintArgs};
 use evenkeel_admin::output::tables::{Table, right_align, table};
-use evenkeel_admin::status_table::broker_state;
 use evenkeel_api::brokers::{Broker, DiskUse};
-use evenkeel_protocol::v1;
 use serde_json::json;
 
 /// The columns, of which only `--output wide` shows the last three.
@@ -44,7 +42,7 @@ fn to_table(brokers: &[Broker], output: Output) -> Table {
             broker.node_id.to_string(),
             address(broker),
             if broker.version.is_empty() { "?".to_owned() } else { broker.version.clone() },
-            state(broker),
+            broker.describe(),
             broker.leaders.to_string(),
             round_trip(broker),
             disk(broker),
@@ -74,22 +72,6 @@ fn round_trip(broker: &Broker) -> String {
         Some((only, _)) => format!("{only} ms"),
         None => "?".to_owned(),
     }
-}
-
-/// In the words of `evenkeel status`.
-fn state(broker: &Broker) -> String {
-    broker_state(&v1::Broker {
-        reachable: broker.reachable,
-        refused: broker.refused.clone().unwrap_or_default(),
-        disk_full: broker.disk_full,
-        disk_hangs: broker.disk_hangs,
-        state_damaged: broker.state_damaged,
-        quarantined_partitions: broker.quarantined_partitions.clone(),
-        disputed_partitions: broker.disputed_partitions.clone(),
-        draining: broker.stopping,
-        drained: broker.drained,
-        ..v1::Broker::default()
-    })
 }
 
 /// What a broker that is down last reported may be long out of date.

@@ -57,12 +57,13 @@ async fn list(State(state): State<SharedState>) -> ApiResult<Json<BrokerList>> {
     let broker = |view: &BrokerView| {
         // The stored intent, whether or not it has reached the broker yet.
         let since = drained.0.get(&view.node).map(|drained| drained.since.clone());
-        Broker {
+        let shown = Broker {
             drained: since.is_some(),
             drain_advice: since.as_ref().and_then(|_| drain_advice(&topology, &drained, view.node)),
             drained_since: Some(since),
             ..cluster_json::broker(&topology, view)
-        }
+        };
+        Broker { state: shown.describe(), ..shown }
     };
     Ok(Json(BrokerList {
         brokers: topology.brokers.iter().map(broker).collect(),

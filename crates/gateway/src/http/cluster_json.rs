@@ -72,12 +72,13 @@ pub(super) fn snapshot(topology: &Topology, balance: &Balance, health: Assessmen
 
 pub(super) fn broker(topology: &Topology, broker: &BrokerView) -> Broker {
     let led = || topology.partitions.iter().filter(|partition| partition.leader == Some(broker.node));
-    Broker {
+    let shown = Broker {
         node_id: broker.node.0,
         host: broker.host.clone(),
         port: broker.port,
         version: broker.version.clone(),
         uuid: broker.uuid.clone(),
+        state: String::new(),
         reachable: broker.reachable,
         drained: broker.drained,
         drained_since: None,
@@ -106,13 +107,15 @@ pub(super) fn broker(topology: &Topology, broker: &BrokerView) -> Broker {
         connection_error: Some(broker.route.error.clone()).filter(|error| !error.is_empty()),
         disk_full: broker.facts.disk_full,
         disk_hangs: broker.facts.disk_hangs,
+        disk_slow: broker.reachable && (broker.vitals.slow_sync_ms > 0 || broker.vitals.storage_lags),
         state_damaged: broker.facts.state_damaged,
         certificate_expires_at: certificate_expires_at(broker),
         cluster_version_max: broker.integrity.version_max.map(String::from),
         refused: broker.integrity.refused.clone(),
         quarantined_partitions: broker.integrity.quarantined.clone(),
         disputed_partitions: broker.integrity.disputed.clone(),
-    }
+    };
+    Broker { state: shown.describe(), ..shown }
 }
 
 /// RFC 3339; `None` without TLS.
