@@ -29,6 +29,33 @@ pub fn brokers(nodes: impl IntoIterator<Item = NodeId>) -> String {
     format!("{} {}", if nodes.len() == 1 { "broker" } else { "brokers" }, listed(nodes))
 }
 
+/// `broker 3 is`, or `brokers 3, 4 are`: the brokers with whichever words agree with them.
+pub fn brokers_with(nodes: impl IntoIterator<Item = NodeId>, one: &str, many: &str) -> String {
+    let nodes: BTreeSet<NodeId> = nodes.into_iter().collect();
+    let words = if nodes.len() == 1 { one } else { many };
+    format!("{} {words}", brokers(nodes))
+}
+
+pub(crate) fn full_disks(nodes: &BTreeSet<u64>) -> String {
+    disks_with(nodes, "is full", "are full")
+}
+
+pub(crate) fn hanging_disks(nodes: &BTreeSet<u64>) -> String {
+    disks_with(nodes, "hangs", "hang")
+}
+
+/// `the disk of broker 3 is full`, or `the disks of brokers 3, 4 are full`.
+fn disks_with(nodes: &BTreeSet<u64>, one: &str, many: &str) -> String {
+    let disks = if nodes.len() == 1 { "disk" } else { "disks" };
+    format!("the {disks} of {}", brokers_with(nodes.iter().copied().map(NodeId), one, many))
+}
+
+/// `1 partition`, or `4 partitions`.
+pub fn counted(count: impl Display, noun: &str) -> String {
+    let count = count.to_string();
+    format!("{count} {noun}{}", if count == "1" { "" } else { "s" })
+}
+
 /// `ids` ascend, and are not empty.
 pub fn groups(ids: &[PartitionId]) -> String {
     match ids {

@@ -67,7 +67,7 @@ async fn a_cluster_that_has_yet_to_bootstrap_is_not_taken_for_lost() {
     }
     cluster.gateways[0].restart();
     for line in ["health", "status --output json", "probe restart 0 --recovered"] {
-        let (_, text) = until_printed(&cluster, line, "wait until broker 0, 1, 2 has heard").await;
+        let (_, text) = until_printed(&cluster, line, "wait until brokers 0, 1, 2 have heard").await;
         assert!(!text.contains("accept-loss") && !text.contains("rebuild"), "{text}");
     }
 }

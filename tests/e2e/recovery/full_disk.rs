@@ -124,7 +124,7 @@ async fn full_disks_refuse_writes_but_serve_reads_and_deletes() {
         let output = evenkeel(words).await;
         let reported = String::from_utf8_lossy(&output.stdout).into_owned();
         let reason_reported =
-            reported.contains("without writes") && reported.contains("the disk of broker 0, 1, 2 is full");
+            reported.contains("without writes") && reported.contains("the disks of brokers 0, 1, 2 are full");
         if output.status.code() == Some(10) && reason_reported { Ok(()) } else { Err(reported) }
     })
     .await;

@@ -194,7 +194,7 @@ mod tests {
             assert!(line.starts_with("EVENKEEL WARNING - it is urgent | "), "{line}");
         }
         let (line, code) = nagios(Ok(&found(&[Some(0), None, Some(2)])));
-        assert!(line.starts_with("EVENKEEL CRITICAL - 1 partition(s) (2) without leader | "), "{line}");
+        assert!(line.starts_with("EVENKEEL CRITICAL - 1 partition (2) without leader | "), "{line}");
         assert_eq!(code, NAGIOS_CRITICAL);
         let (line, code) = nagios(Err(&Failure::unreachable("a | b\nc")));
         assert_eq!((line.as_str(), code), ("EVENKEEL CRITICAL - a / b c", NAGIOS_CRITICAL));

@@ -6,7 +6,7 @@ use std::fmt::{self, Display};
 use evenkeel_protocol::{NodeId, PartitionId};
 
 use super::{Action, Advice, KeepCopy, Rebuild};
-use crate::words::listed;
+use crate::words::{brokers_with, listed};
 
 /// The way on that needs no quorum.
 pub const SAVE_A_SURVIVOR: &str = "if most machines are gone for good, stop a surviving broker, save its replicas there with `sudo \
@@ -70,6 +70,7 @@ impl Display for Advice {
 
 fn step(action: Action, nodes: &BTreeSet<NodeId>) -> String {
     let all = listed(nodes);
+    let have = brokers_with(nodes.iter().copied(), "has", "have");
     match action {
         Action::Start => format!("start broker {all}"),
         Action::StartAgain => format!("start broker {all} again once it has stopped"),
@@ -90,9 +91,9 @@ fn step(action: Action, nodes: &BTreeSet<NodeId>) -> String {
             format!("run {}", commands.join(" and "))
         }
         Action::AwaitBootstrap => {
-            format!("wait until broker {all} has heard from the others, and check the network if that lasts")
+            format!("wait until {have} heard from the others, and check the network if that lasts")
         }
-        Action::AwaitCatchUp => format!("wait until broker {all} has caught up"),
+        Action::AwaitCatchUp => format!("wait until {have} caught up"),
     }
 }
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use evenkeel_api::health::{Assessment, Finding, FindingKind, State};
-use evenkeel_protocol::PartitionId;
 use evenkeel_protocol::v1::{Broker, Partition, Replica, Role, TopologyResponse};
+use evenkeel_protocol::{NodeId, PartitionId};
 
 use super::queries::{
     balance_by_priority, damaged, drained, full, hanging, leaders_per_broker, max_lag, quorum_margin,
@@ -13,7 +13,7 @@ use super::queries::{
 use crate::advice::{Action, Goal, JointQuorums, SAVE_A_SURVIVOR, SAVE_A_VOLUME, Situation};
 use crate::health::summary::{DAMAGED_REMEDY, HANGING_REMEDY, Intent, SYSTEM_GROUP_LOST, summarize_with};
 use crate::health::{findings, imbalance};
-use crate::words::{PARTITIONS_NAMED_MAX, listed, shortened};
+use crate::words::{self, PARTITIONS_NAMED_MAX, listed, shortened};
 use crate::{Balance, LagVerdict, REPLICATION_LAG_BYTES_MAX, ReplicaHealth, judge_lag};
 
 /// Assesses the cluster from its topology alone, for a gateway that gives no verdict itself.
@@ -158,24 +158,26 @@ fn broker_problems(topology: &TopologyResponse, situation: &Situation) -> Vec<Fi
     let start =
         format!("{}; if it runs, see its log and the network", situation.advice_for(|_| false, Goal::Health));
     let full_remedy = "free space on it or enlarge it; until then the broker leads only if no other can";
-    let checks = [
-        (full(topology), FindingKind::DiskFull, "the disk of broker", "is full", full_remedy),
-        (hanging(topology), FindingKind::DiskHangs, "the disk of broker", "hangs", HANGING_REMEDY),
-        (
-            damaged(topology),
-            FindingKind::StateDamaged,
-            "broker",
-            "has found damage in its state database",
-            DAMAGED_REMEDY,
-        ),
-        (down, FindingKind::Unreachable, "broker", "is unreachable", start.as_str()),
+    let found = |nodes: BTreeSet<u64>, kind, what: fn(&BTreeSet<u64>) -> String, fix: &str| {
+        (!nodes.is_empty()).then(|| Finding::new(kind, State::Degraded, what(&nodes), fix))
+    };
+    let findings = [
+        found(full(topology), FindingKind::DiskFull, words::full_disks, full_remedy),
+        found(hanging(topology), FindingKind::DiskHangs, words::hanging_disks, HANGING_REMEDY),
+        found(damaged(topology), FindingKind::StateDamaged, have_damage, DAMAGED_REMEDY),
+        found(down, FindingKind::Unreachable, are_unreachable, &start),
     ];
-    let found = checks.into_iter().filter(|(nodes, ..)| !nodes.is_empty());
-    found
-        .map(|(nodes, kind, subject, fault, fix)| {
-            Finding::new(kind, State::Degraded, format!("{subject} {} {fault}", listed(&nodes)), fix)
-        })
-        .collect()
+    findings.into_iter().flatten().collect()
+}
+
+fn have_damage(nodes: &BTreeSet<u64>) -> String {
+    let (one, many) =
+        ("has found damage in its state database", "have found damage in their state databases");
+    words::brokers_with(nodes.iter().copied().map(NodeId), one, many)
+}
+
+fn are_unreachable(nodes: &BTreeSet<u64>) -> String {
+    words::brokers_with(nodes.iter().copied().map(NodeId), "is unreachable", "are unreachable")
 }
 
 fn replica_problems(topology: &TopologyResponse, situation: &Situation, lag_bytes_max: u64) -> Vec<Finding> {
@@ -249,7 +251,7 @@ fn counted(ids: &[u32], topology: &TopologyResponse) -> String {
         return format!("all {} partitions", ids.len());
     }
     let names = shortened(ids, PARTITIONS_NAMED_MAX);
-    format!("{} partition(s) ({names})", ids.len())
+    format!("{} ({names})", words::counted(ids.len(), "partition"))
 }
 
 #[cfg(test)]
@@ -293,17 +295,14 @@ mod tests {
         assert_eq!(problems[0], "all 3 partitions without a quorum");
 
         let headless = topology(&[Some(0), None, Some(2)]);
-        assert_eq!(
-            judged(&headless),
-            (State::Unhealthy, vec!["1 partition(s) (2) without leader".to_owned()])
-        );
+        assert_eq!(judged(&headless), (State::Unhealthy, vec!["1 partition (2) without leader".to_owned()]));
 
         let mut full = healthy.clone();
         full.brokers[2].disk_full = true;
         let is_full = "the disk of broker 2 is full".to_owned();
         assert_eq!(judged(&full), (State::Degraded, vec![is_full.clone()]), "others take over what it leads");
         full.brokers[2].replicas[2].health = Health::Unhealthy.into();
-        let unwritable = "1 partition(s) (3) without writes".to_owned();
+        let unwritable = "1 partition (3) without writes".to_owned();
         assert_eq!(judged(&full), (State::Unhealthy, vec![unwritable, is_full]));
 
         let mut hanging = healthy.clone();
@@ -334,8 +333,8 @@ mod tests {
         );
         idle.brokers[1].replicas[0].role = Role::Inactive.into();
         let lost = assess(&idle, &Intent::default()).problems.swap_remove(0);
-        assert_eq!(lost.what, "1 partition(s) (1) without a quorum");
-        assert_eq!(lost.fix, "wait until broker 1, 2 has caught up", "no broker is down, and one leads");
+        assert_eq!(lost.what, "1 partition (1) without a quorum");
+        assert_eq!(lost.fix, "wait until brokers 1, 2 have caught up", "no broker is down, and one leads");
         assert_eq!(judged(&TopologyResponse::default()).0, State::Unhealthy);
     }
 

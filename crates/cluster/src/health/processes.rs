@@ -66,7 +66,7 @@ fn of_process(who: &str, vitals: &Vitals, now: SystemTime) -> Vec<Finding> {
         )),
         Some(days @ ..=CERTIFICATE_DAYS_MIN) => found.push(Finding::warning(
             FindingKind::Certificate,
-            format!("{who} has a certificate that expires within {days} day(s)"),
+            format!("{who} has a certificate that expires within {}", words::counted(days, "day")),
             RENEW,
         )),
         _ => {}

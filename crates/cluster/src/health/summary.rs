@@ -15,7 +15,7 @@ use super::queries::{
 use super::{findings, imbalance};
 use crate::Balance;
 use crate::advice::{Goal, Situation};
-use crate::words::listed;
+use crate::words::{full_disks, hanging_disks, listed};
 
 /// Remedy for a broker with corrupt state. On restart it reads everything first, and may refuse to run.
 pub const DAMAGED_REMEDY: &str =
@@ -146,10 +146,14 @@ fn faults(topology: &TopologyResponse, situation: &Situation) -> Vec<String> {
     }
     let (full, hanging, damaged) = (full(topology), hanging(topology), damaged(topology));
     if !full.is_empty() {
-        faults.push(format!("the disk of broker {} is full, free space on it", listed(&full)));
+        faults.push(format!(
+            "{}, free space on {}",
+            full_disks(&full),
+            if full.len() == 1 { "it" } else { "them" }
+        ));
     }
     if !hanging.is_empty() {
-        faults.push(format!("the disk of broker {} hangs, {HANGING_REMEDY}", listed(&hanging)));
+        faults.push(format!("{}, {HANGING_REMEDY}", hanging_disks(&hanging)));
     }
     if !damaged.is_empty() {
         faults.push(format!("damage in the state database of broker {}: {DAMAGED_REMEDY}", listed(&damaged)));
@@ -259,8 +263,9 @@ mod tests {
         full.brokers[1].disk_full = true;
         full.brokers[1].replicas.iter_mut().for_each(|replica| replica.health = Health::Unhealthy.into());
         assert!(
-            summary(&full)
-                .starts_with("2 of 3 partitions take no writes; the disk of broker 1, 2 is full, free space")
+            summary(&full).starts_with(
+                "2 of 3 partitions take no writes; the disks of brokers 1, 2 are full, free space"
+            )
         );
     }
 
@@ -269,7 +274,7 @@ mod tests {
         let mut hanging = topology(&[Some(0), Some(1), Some(2)]);
         hanging.brokers[0].disk_hangs = true;
         hanging.brokers[1].disk_hangs = true;
-        let expected = "the disk of broker 0, 1 hangs, see docs/runbooks/EvenkeelDiskHangs.md; \
+        let expected = "the disks of brokers 0, 1 hang, see docs/runbooks/EvenkeelDiskHangs.md; \
                         balanced: 1/1/1 leaders per broker";
         assert_eq!(summary(&hanging), expected);
     }

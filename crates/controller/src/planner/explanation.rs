@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use evenkeel_cluster::words::counted;
 use evenkeel_protocol::NodeId;
 
 use super::cluster_view::Ineligible;
@@ -120,7 +121,7 @@ impl Explanation<'_, '_> {
         match reason {
             Reason::Uneven if led(from) <= led(to).saturating_add(1) => passed_on,
             Reason::Uneven => {
-                format!("broker {from} leads {} partition(s) and broker {to} {}", led(from), led(to))
+                format!("broker {from} leads {} and broker {to} {}", counted(led(from), "partition"), led(to))
             }
             Reason::Overloaded if evaluator.request.policy == Policy::Load => {
                 let busy =
@@ -143,7 +144,7 @@ impl Explanation<'_, '_> {
                 owned(to),
                 evaluator.records_optimal
             ),
-            _ => format!("no broker may lead more than {} partition(s)", self.cap()),
+            _ => format!("no broker may lead more than {}", counted(self.cap(), "partition")),
         }
     }
 
@@ -162,7 +163,8 @@ impl Explanation<'_, '_> {
                 shown(evaluator.share.mean)
             ),
             _ => format!(
-                "leads {leaders} partition(s), where the fewest of any broker are {}",
+                "leads {}, where the fewest of any broker are {}",
+                counted(leaders, "partition"),
                 evaluator.least_led()
             ),
         };
@@ -175,9 +177,9 @@ impl Explanation<'_, '_> {
                 )
             }
             Reason::Capped => format!(
-                "broker {node} keeps it, since no better broker may lead more than {} partition(s); raise the cap to \
+                "broker {node} keeps it, since no better broker may lead more than {}; raise the cap to \
                  change that",
-                self.cap()
+                counted(self.cap(), "partition")
             ),
             Reason::EvenAlready => format!("broker {node} keeps it: it {load}"),
             Reason::NoCandidate if evaluator.request.policy == Policy::Load => format!(
@@ -229,13 +231,13 @@ impl Explanation<'_, '_> {
                 list(partition.replicas.iter().map(|replica| replica.node))
             ),
             (Reason::Capped, Some(leader)) if self.desired == Some(leader) => format!(
-                "broker {leader} leads more than {} partition(s), and no other broker that could lead this one is below the cap; \
+                "broker {leader} leads more than {}, and no other broker that could lead this one is below the cap; \
                  raise the cap",
-                self.cap()
+                counted(self.cap(), "partition")
             ),
             (Reason::Capped, _) => format!(
-                "broker {desired} should lead it, but may not lead more than {} partition(s); raise the cap",
-                self.cap()
+                "broker {desired} should lead it, but may not lead more than {}; raise the cap",
+                counted(self.cap(), "partition")
             ),
             (Reason::Drained, _) => {
                 let remedy = match self.cause(self.desired) {

@@ -162,8 +162,8 @@ pub(crate) enum Skipped {
     #[error("partition {partition} has no leader")]
     Leaderless { partition: PartitionId },
     #[error(
-        "{partitions} partition(s) cool down: a moment ago they were moved, could not be moved, or were left \
-         behind by a run that was stopped"
+        "a cool-down holds back {}: moved a moment ago, not movable then, or left behind by a run that was stopped",
+        evenkeel_cluster::words::counted(.partitions, "partition")
     )]
     CoolingDown { partitions: usize },
     #[error("ownership is paused")]
