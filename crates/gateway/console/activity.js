@@ -1,9 +1,10 @@
 // The charts of the last hour, with failovers and rebalances marked. The gateway keeps the samples.
 
+import { dated } from "./age.js";
 import { get } from "./api.js";
 import { drawChart, GLYPHS } from "./chart.js";
 import { fill, h } from "./page.js";
-import { loading, poll } from "./polling.js";
+import { Poll } from "./polling.js";
 import { bytes, clock, count, millis, plural, rate } from "./words.js";
 
 /**
@@ -35,7 +36,6 @@ import { bytes, clock, count, millis, plural, rate } from "./words.js";
  */
 
 export const ACTIVITY = "/cluster/v2/activity";
-const POLL_MS = 5_000;
 const HOUR_MS = 3_600_000;
 const SPANS = [
   [300_000, "5 min"],
@@ -95,7 +95,7 @@ function chartsOf(samples, lowLoad) {
     {
       id: "chart-failures",
       title: "Failed requests",
-      scope: "this gateway",
+      scope: "attempts at this gateway",
       format: count,
       series: [series("in 5 s", "failedRequests")],
       total: samples.reduce((sum, sample) => sum + sample.failedRequests, 0),
@@ -166,8 +166,11 @@ function marksOf({ failovers }, runs) {
   return [...failovers.map(failover), ...moving.map(rebalance)].sort((a, b) => a.at - b.at);
 }
 
-/** @param {(Mark & {href: string})[]} marks */
-function listed(marks) {
+/**
+ * @param {(Mark & {href: string})[]} marks
+ * @param {boolean} isComplete
+ */
+function listed(marks, isComplete) {
   const entry = ({ kind, at, text, href }) =>
     h(
       "li",
@@ -179,8 +182,8 @@ function listed(marks) {
   return h(
     "ul",
     { class: "values", id: "marks", "aria-label": "Failovers and rebalances" },
-    marks.length === 0 && h("li", null, "No failover or rebalance in this time."),
-    marks.length > MARKS_LISTED_MAX && h("li", null, `${count(marks.length - MARKS_LISTED_MAX)} earlier ones, then`),
+    marks.length === 0 && isComplete && h("li", null, "No failover or rebalance in this time."),
+    marks.length > MARKS_LISTED_MAX && h("li", null, `${plural(marks.length - MARKS_LISTED_MAX, "earlier one")}, then`),
     marks.slice(-MARKS_LISTED_MAX).map(entry),
   );
 }
@@ -227,7 +230,7 @@ export function showActivity(section) {
   const heading = h("h2", { id: "activity" }, "Activity");
   const draw = () => {
     const activity = polled.value;
-    if (!activity) return fill(section, heading.cloneNode(true), loading(polled));
+    if (!activity) return fill(section, heading.cloneNode(true), dated(polled));
     const to = Date.parse(activity.now);
     const history = to - Date.parse(activity.samples[0]?.at ?? activity.now);
     const span = chosenSpan ?? SPANS.find(([ms]) => ms >= history)?.[0] ?? HOUR_MS;
@@ -252,14 +255,12 @@ export function showActivity(section) {
           h("span", { class: "segments", role: "group", "aria-label": "Time span" }, spans),
         ),
       ),
-      h("div", { class: "charts" }, charts),
-      listed(marks),
-      loading(polled),
+      dated(polled, h("div", { class: "charts" }, charts), dated(runs, listed(marks, runs.isCurrent))),
     );
     section.querySelector("#moment").value = cursor ?? times.length - 1;
   };
-  const polled = poll(incrementally(), POLL_MS, draw);
-  const runs = poll("/cluster/v2/rebalance/history", POLL_MS, draw);
+  const polled = new Poll(incrementally(), draw);
+  const runs = new Poll("/cluster/v2/rebalance/history", draw);
   draw();
   return () => {
     polled.close();

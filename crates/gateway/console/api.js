@@ -2,12 +2,10 @@
 
 const TOKEN = "evenkeel.token";
 const ANSWER_MS_MAX = 30_000;
-// On a stream at least a comment comes every 10 s.
+// A stream that is silent for so long is opened anew. What it has told looks old much sooner.
 const SILENCE_MS_MAX = 30_000;
-// So long may a page that is seen again connect without saying so.
-const UNNOTICED_MS_MAX = 2_000;
 const RETRY_MS_MIN = 500;
-const RETRY_MS_MAX = 10_000;
+const RETRY_MS_MAX = 4_000;
 
 export const token = {
   get: () => sessionStorage.getItem(TOKEN),
@@ -37,12 +35,12 @@ async function send(method, path, { body, signal } = {}) {
     response = await fetch(path, { method, headers: all, signal, cache: "no-store", credentials: "same-origin", body: body === undefined ? undefined : JSON.stringify(body) });
   } catch (error) {
     if (error.name === "AbortError") throw error;
-    throw new Problem(0, "No response", error.name === "TimeoutError" ? "the gateway timed out; check whether it is overloaded" : "the gateway is unreachable; check that it is running");
+    throw new Problem(0, "No response", error.name === "TimeoutError" ? "the gateway timed out; check whether it hangs or is overloaded" : "the gateway is unreachable; check that it is running");
   }
   if (response.ok) return response;
   const problem = await response.json().catch(() => ({}));
   const esc = problem.error?.error_message;
-  const failed = new Problem(response.status, problem.title ?? `HTTP ${response.status}`, problem.detail ?? esc ?? response.statusText, problem);
+  const failed = new Problem(response.status, problem.title ?? `HTTP ${response.status}`, problem.detail || esc || response.statusText || "a proxy before the gateway may have refused this", problem);
   // One that was asked with another token says nothing of this one.
   if (response.status === 401 && given === token.get()) unauthorized(failed);
   throw failed;
@@ -55,10 +53,10 @@ export async function ask(method, path, options = {}) {
 
 export const get = async (path, options) => (await ask("GET", path, options)).value;
 
-// Server-sent events, with a token, which EventSource cannot send. `take(name, data)` returns true when no more are wanted;
-// a stream that breaks or falls silent is opened anew. `state(text, error)` hears how the connection is, and `alive()` each
-// sign of life. Returns how to end it.
-export function stream(path, take, state = () => {}, alive = () => {}) {
+// Server-sent events, with a token, which EventSource cannot send. `take(name, data)` gets each, and `source` hears every
+// sign of life and every failure. A stream that breaks or falls silent is opened anew, and `opened()` called. Returns how
+// to end it.
+export function stream(path, source, take, opened) {
   const ending = new AbortController();
   const run = async () => {
     let pause = RETRY_MS_MIN;
@@ -75,33 +73,26 @@ export function stream(path, take, state = () => {}, alive = () => {}) {
       const end = () => attempt.abort();
       ending.signal.addEventListener("abort", end);
       document.addEventListener("visibilitychange", end);
-      const noticed = setTimeout(() => state("reconnecting"), UNNOTICED_MS_MAX);
       let timer;
       const heard = () => {
         clearTimeout(timer);
-        timer = setTimeout(() => attempt.abort(new DOMException("the gateway has stopped sending; check whether it hangs", "TimeoutError")), SILENCE_MS_MAX);
+        timer = setTimeout(() => attempt.abort(new DOMException("silence", "TimeoutError")), SILENCE_MS_MAX);
       };
       try {
         heard();
         // With Accept: text/event-stream, the gateway would take this for an EventSource and send errors as events.
         const response = await send("GET", path, { signal: attempt.signal });
-        clearTimeout(noticed);
-        state("live");
+        opened();
         pause = RETRY_MS_MIN;
-        if (await events(response.body, take, () => [heard(), alive()])) return;
-        state("reconnecting");
+        await events(response.body, take, heard, source);
+        source.outdate(disconnected());
       } catch (error) {
         if (ending.signal.aborted) return;
         if (document.visibilityState === "hidden") continue;
         // Whose certificate has no role may have a token.
         if (error.reason === "FORBIDDEN") return unauthorized(error);
-        // A proxy refuses while it has no route, or wants to know who asks. The gateway says in its body that
-        // it was the one, and does not change its mind.
-        const refused = [400, 403, 404].includes(error.status) && error.body.status === error.status;
-        state(refused ? "refused" : "reconnecting", error);
-        if (refused) return;
+        source.outdate(error instanceof Problem ? error : disconnected());
       } finally {
-        clearTimeout(noticed);
         clearTimeout(timer);
         ending.signal.removeEventListener("abort", end);
         document.removeEventListener("visibilitychange", end);
@@ -114,21 +105,22 @@ export function stream(path, take, state = () => {}, alive = () => {}) {
   return () => ending.abort();
 }
 
-async function events(body, take, heard) {
+const disconnected = () => new Problem(0, "No connection", "the connection to the gateway has ended; check that it is running");
+
+async function events(body, take, heard, source) {
   const reader = body.pipeThrough(new TextDecoderStream()).getReader();
   let [rest, name, data] = ["", "message", []];
   for (;;) {
     const { done, value } = await reader.read();
-    if (done) return false;
+    if (done) return;
     heard();
     const lines = (rest + value).split("\n");
     rest = lines.pop();
     for (const line of lines.map((text) => text.replace(/\r$/, ""))) {
       if (line === "") {
-        if (data.length && take(name, JSON.parse(data.join("\n"))) === true) {
-          await reader.cancel();
-          return true;
-        }
+        // Only a whole event or comment says that the page is up to date.
+        source.heard();
+        if (data.length) take(name, JSON.parse(data.join("\n")));
         [name, data] = ["message", []];
       } else if (line.startsWith("event:")) name = line.slice(6).trim();
       else if (line.startsWith("data:")) data.push(line.slice(5).replace(/^ /, ""));

@@ -1,74 +1,64 @@
 // One broker: its machine, what a restart would cost, what it leads; and draining it.
 
-import { ask as send, get } from "./api.js";
+import { actionButton, confirmAction } from "./action.js";
+import { advice, dated } from "./age.js";
+import { ask } from "./api.js";
 import { operating } from "./caller.js";
-import { cluster, look } from "./cluster.js";
-import { brokerState } from "./overview.js";
-import { announce, bar, dialog, facts, fill, h, partitionLink, table, trouble } from "./page.js";
+import { cluster } from "./cluster.js";
+import { bar, brokerState, facts, fill, h, partitionLink, table } from "./page.js";
 import { sorted } from "./partition_list.js";
-import { bytes, count, duration, plural, priority, rate, role, some, together } from "./words.js";
+import { Poll } from "./polling.js";
+import { said } from "./remedies.js";
+import { bytes, count, duration, ifLed, plural, priority, rate, role, some, together } from "./words.js";
 
-const RISK_MS = 5_000;
 const EXPIRES_SOON_MS = 14 * 86_400_000;
 // Partitions that are named in a row.
 const NAMED_MAX = 24;
 const ROWS_MAX = 50;
 
+const find = (node) => cluster.view?.brokers.find((broker) => broker.nodeId === node);
+const states = () => cluster.view?.brokers.map((broker) => broker.state).join(";");
+
 export function show(content, id) {
-  const node = Number(id);
-  let [risk, error, busy] = [null, null, false];
-  const assess = async () => {
-    // Who comes back to the page is not told what was safe when they left. A gateway that does not tell has
-    // no such endpoint, and the page no such section.
-    risk = document.visibilityState === "visible" ? await get(`/cluster/v2/brokers/${id}/restart-risk`).catch(() => null) : null;
-    render();
-  };
-  const act = async (method) => {
-    [busy, error] = [true, null];
-    render();
-    try {
-      const { value } = await send(method, `/cluster/v2/brokers/${id}/drain`);
-      announce(method === "PUT" ? `Broker ${id} is drained.` : `Broker ${id} may lead again.`);
-      look();
-      // Whoever has gone to another page meanwhile stays there.
-      if (value.rebalanceId && content.isConnected) location.hash = `#/runs/${value.rebalanceId}`;
-    } catch (failed) {
-      error = failed;
-    }
-    busy = false;
-    render();
-  };
   const render = () => {
-    const { view } = cluster;
-    const broker = view?.brokers.find((one) => one.nodeId === node);
+    const [{ view }, broker] = [cluster, find(Number(id))];
     fill(content, h("h1", { tabindex: "-1" }, `Broker ${id}`),
-      view === null ? h("p", { class: "loading" }, "Waiting for the gateway…") : broker ? shown(view, broker, risk, busy, act) : h("p", null, "There is no such broker in this gateway's cluster.brokers."),
-      h("div", null, error && trouble(error)));
+      view === null ? h("p", { class: "loading" }, "Waiting for the gateway…") : broker ? shown(view, broker, risk) : h("p", null, "There is no such broker in this gateway's cluster.brokers."));
+  };
+  const risk = new Poll(`/cluster/v2/brokers/${id}/restart-risk`, render);
+  let known = states();
+  // What was safe before another broker failed is old at once.
+  const update = () => {
+    if (known !== states() && risk.heardAt) risk.outdate();
+    if (known !== states()) risk.again();
+    known = states();
+    render();
   };
   render();
-  assess();
-  const ticking = setInterval(assess, RISK_MS);
-  document.addEventListener("visibilitychange", assess);
-  return {
-    title: `Broker ${id}`,
-    update: (what) => what === "view" && render(),
-    close: () => {
-      clearInterval(ticking);
-      document.removeEventListener("visibilitychange", assess);
-    },
-  };
+  return { title: `Broker ${id}`, update, close: () => risk.close() };
 }
 
-function confirmDrain(broker, act) {
-  dialog(`Drain broker ${broker.nodeId}?`, (body, close) => {
-    const go = () => {
-      close();
-      act("PUT");
-    };
-    body.append(
-      h("p", null, broker.leaders ? `Leadership of ${plural(broker.leaders, "partition")} moves to other brokers. Writes to each pause for a few milliseconds.` : "It leads nothing now.", " It keeps replicating, and leads nothing until it is undrained, even after restarts."),
-      h("div", { class: "actions" }, h("button", { type: "button", onclick: close }, "Close"), h("button", { type: "button", class: "primary", id: "confirm-drain", onclick: go }, "Drain")));
+const drainPath = (node) => `/cluster/v2/brokers/${node}/drain`;
+
+// A drain has no plan: it holds for whatever the broker leads, now or later.
+function confirmDrain(node) {
+  confirmAction({
+    title: `Drain broker ${node}?`,
+    preview: () => {
+      const leaders = find(node)?.leaders;
+      return h("p", null, leaders ? `Leadership of ${plural(leaders, "partition")} moves to other brokers. Writes to each pause for a few milliseconds.` : "It leads nothing now.", " It keeps replicating, and leads nothing until it is undrained, even after restarts.");
+    },
+    label: () => "Drain",
+    run: async () => {
+      const { rebalanceId } = (await ask("PUT", drainPath(node))).value;
+      return { hash: rebalanceId ? `#/runs/${rebalanceId}` : `#/brokers/${node}`, outcome: `Broker ${node} is drained.` };
+    },
   });
+}
+
+function undrainButton(node) {
+  const run = () => ask("DELETE", drainPath(node)).then(() => `Broker ${node} may lead again.`);
+  return actionButton({ id: "undrain", label: "Undrain", title: `Undrain broker ${node}`, run });
 }
 
 function certificate(broker) {
@@ -77,13 +67,11 @@ function certificate(broker) {
   return ["Certificate", left < 0 ? "expired" : `expires in ${duration(left)}`, left < 0 ? "bad" : left < EXPIRES_SOON_MS ? "warn" : null];
 }
 
-function shown(view, broker, risk, busy, act) {
+function shown(view, broker, risk) {
   const held = view.partitions.filter((partition) => partition.replicas.some((replica) => replica.nodeId === broker.nodeId));
   // What a broker that is away told last is old.
   const used = !broker.reachable || broker.diskSizeBytes === null ? null : broker.diskSizeBytes - (broker.diskFreeBytes ?? 0);
-  const drain = broker.drained
-    ? h("button", { type: "button", id: "undrain", onclick: () => act("DELETE"), ...operating(busy) }, "Undrain")
-    : h("button", { type: "button", id: "drain", onclick: () => confirmDrain(broker, act), ...operating(busy) }, "Drain…");
+  const drain = broker.drained ? undrainButton(broker.nodeId) : h("button", { type: "button", id: "drain", onclick: () => confirmDrain(broker.nodeId), ...operating() }, "Drain…");
   return [
     h("div", { class: "tools" }, brokerState(broker), h("code", null, `${broker.host}:${broker.port}`), drain),
     facts(["Leads", `${count(broker.leaders)} of ${plural(broker.replicas, "replica")}`], ["Preferred for", count(broker.primaries)], ["Load", rate(broker.load?.work)], ["Records led", count(broker.records)],
@@ -92,12 +80,12 @@ function shown(view, broker, risk, busy, act) {
       ...Object.entries(broker.roundTripsMs ?? {}).map(([peer, ms]) => [`Round trip to broker ${peer}`, ms === 0 ? "under 1 ms" : `${count(ms)} ms`]),
       certificate(broker), ["Version", broker.version || "–"], ["Id", h("code", null, broker.uuid || "–")]),
     // One that is away cannot be restarted, only started.
-    risk && broker.reachable && restart(risk),
+    h("div", null, broker.reachable && h("section", { "aria-labelledby": "risk" }, h("h2", { id: "risk" }, "Restart risk"), dated(risk, risk.value && restart(risk.value)))),
     h("h2", null, "Partitions"),
     table(`Partitions with a replica on broker ${broker.nodeId}`, [{ title: "Partition", n: true }, "Role", { title: "Priority", n: true }, { title: "Lag, entries", n: true }, { title: "Lag, bytes", n: true }, { title: "Load", n: true }, { title: "Records", n: true }],
       (held.length > ROWS_MAX ? sorted(held, "load").slice(0, ROWS_MAX) : held).map((partition) => {
         const replica = partition.replicas.find((one) => one.nodeId === broker.nodeId);
-        return [partitionLink(partition.partitionId), h("span", { class: `role ${replica.role}` }, role(replica, view.brokers)), priority(replica, partition), count(replica.lagEntries), bytes(replica.lagBytes), rate(partition.load?.work), count(partition.records)];
+        return [partitionLink(partition.partitionId), h("span", { class: `role ${replica.role}` }, role(replica, view.brokers)), priority(replica, partition), count(replica.lagEntries), bytes(replica.lagBytes), rate(partition.load?.work), count(ifLed(partition, partition.records))];
       }), "None."),
     held.length > ROWS_MAX && h("p", { class: "hint" }, `The ${ROWS_MAX} hottest. `, h("a", { href: `#/partitions?search=broker+${broker.nodeId}` }, `Show all ${count(held.length)}`)),
   ];
@@ -106,9 +94,11 @@ function shown(view, broker, risk, busy, act) {
 function restart(risk) {
   const yes = (value, word) => (value ? h("span", { class: "state bad" }, word) : h("span", { class: "state same" }, "no"));
   const at = risk.partitions.filter((partition) => partition.losesAvailability || partition.losesDurability || partition.detail);
-  return h("section", { "aria-labelledby": "risk" }, h("h2", { id: "risk" }, "Restart risk"),
-    h("p", null, h("span", { class: `state ${risk.safe ? "good" : "bad"}` }, risk.safe ? "safe" : "not safe"), " ", risk.verdict),
+  const verdict = h("p", null, h("span", { class: `state ${risk.safe ? "good" : "bad"}` }, risk.safe ? "safe" : "not safe"), " ", said(risk.verdict));
+  return [
+    risk.safe ? advice(verdict, "the broker can restart now") : verdict,
     at.length > 0 && table("Partitions at risk", [{ title: "Partitions", class: "ids" }, "Would be unavailable", "Could lose records", "Why"],
       together(at, (partition) => `${partition.losesAvailability} ${partition.losesDurability} ${partition.detail}`).map(({ ids, first }) => [
-        some(ids.map((id) => (id === 0 ? "the system group" : id)), NAMED_MAX), yes(first.losesAvailability, "yes"), yes(first.losesDurability, "yes"), first.detail ?? ""])));
+        some(ids.map((id) => (id === 0 ? "the system group" : id)), NAMED_MAX), yes(first.losesAvailability, "yes"), yes(first.losesDurability, "yes"), said(first.detail)])),
+  ];
 }

@@ -1,13 +1,14 @@
 // One change of the cluster: its progress, why it is stalled, and its splits and moves.
 
+import { actionButton } from "./action.js";
+import { dated } from "./age.js";
 import { ask } from "./api.js";
-import { operating } from "./caller.js";
-import { announce, facts, fill, h, partitionLink, table, trouble } from "./page.js";
-import { loading, poll } from "./polling.js";
+import { announce, facts, fill, h, partitionLink, table } from "./page.js";
+import { OFTEN_MS, Poll } from "./polling.js";
+import { said } from "./remedies.js";
 import { bytes, clock, count, duration, plural } from "./words.js";
 
 export const CHANGES = "/cluster/v2/changes";
-const POLL_MS = 1_000;
 const MOVES_SHOWN_MAX = 200;
 const STATUS_TONES = { RUNNING: "note", CANCELLING: "warn", COMPLETED: "good", CANCELLED: "warn" };
 // In the order in which moves and splits are listed.
@@ -29,7 +30,7 @@ export const warnings = (texts) =>
   h(
     "div",
     { class: "verdict warn", "data-key": "warnings" },
-    texts.map((text) => h("p", null, h("strong", null, "Warning: "), text)),
+    texts.map((text) => h("p", null, h("strong", null, "Warning: "), said(text))),
   );
 
 const isStalled = (change) => change.status === "RUNNING" && Boolean(change.stalled);
@@ -38,52 +39,41 @@ const statusWord = (change) => (isStalled(change) ? "stalled" : change.status.to
 
 export const status = (change) => h("span", { class: `state ${tone(change)}` }, statusWord(change));
 
-// Returns a function that draws a change's progress with its cancel button. `polled` shows the change.
-export function progressOf(polled, draw) {
-  let refusal = null;
-  let busy = false;
-  const cancel = async (id) => {
-    [refusal, busy] = [null, true];
-    draw();
-    try {
-      await ask("DELETE", `${CHANGES}/${id}`);
-      announce(`Cancelling change ${id}. Finished moves stay.`);
-      await polled.again();
-    } catch (error) {
-      refusal = error;
-    }
-    busy = false;
-    draw();
+// A change's progress, with its cancel button. `polled` shows the change.
+export function progress(change, polled, ...links) {
+  const { id } = change;
+  const run = async () => {
+    await ask("DELETE", `${CHANGES}/${id}`);
+    await polled.again();
+    return `Cancelling change ${id}. Finished moves stay.`;
   };
-  return (change, ...links) => {
-    const [value, max] = change.bytes > 0 ? [change.bytesDone, change.bytes] : [change.copiesDone, change.copies];
-    const copied = `${count(change.copiesDone)} of ${plural(change.copies, "copy", "copies")} done`;
-    const splits = change.splits ?? [];
-    const splitsDone = splits.filter((split) => split.state === "DONE").length;
-    const figures = [
-      splits.length > 0 && `${count(splitsDone)} of ${plural(splits.length, "split")} done`,
-      (change.copies > 0 || !change.request?.partitions) && copied,
-      `${bytes(change.bytesDone)} of about ${bytes(change.bytes)}.`,
-    ];
-    const access = operating(busy || change.status !== "RUNNING");
-    const button = {
-      type: "button",
-      class: "danger",
-      id: "cancel-change",
-      ...access,
-      onclick: () => cancel(change.id),
-    };
-    return h(
-      "div",
-      { class: `verdict ${tone(change)}`, id: "change", "data-key": "change" },
-      h("p", { class: "headline" }, `Change ${change.id} is ${statusWord(change)}: ${change.summary}`),
-      h("p", { class: "remedy" }, figures.filter(Boolean).join("; ")),
-      h("p", { id: "stalled", hidden: !change.stalled }, change.stalled),
-      h("progress", { value, max: max || 1, "aria-label": "Data copied", hidden: !isPending(change) }),
-      h("div", { class: "actions", hidden: !isPending(change) }, h("button", button, "Cancel change"), links),
-      refusal && trouble(refusal),
-    );
+  const [value, max] = change.bytes > 0 ? [change.bytesDone, change.bytes] : [change.copiesDone, change.copies];
+  const copied = `${count(change.copiesDone)} of ${plural(change.copies, "copy", "copies")} done`;
+  const splits = change.splits ?? [];
+  const splitsDone = splits.filter((split) => split.state === "DONE").length;
+  const figures = [
+    splits.length > 0 && `${count(splitsDone)} of ${plural(splits.length, "split")} done`,
+    (change.copies > 0 || !change.request?.partitions) && copied,
+    `${bytes(change.bytesDone)} of about ${bytes(change.bytes)}.`,
+  ];
+  const disabled = change.status !== "RUNNING";
+  const cancel = {
+    id: "cancel-change",
+    label: "Cancel change",
+    title: `Cancel change ${id}`,
+    run,
+    danger: true,
+    disabled,
   };
+  return h(
+    "div",
+    { class: `verdict ${tone(change)}`, id: "change", "data-key": "change" },
+    h("p", { class: "headline" }, `Change ${id} is ${statusWord(change)}: ${change.summary}`),
+    h("p", { class: "remedy" }, figures.filter(Boolean).join("; ")),
+    h("p", { id: "stalled", hidden: !change.stalled }, said(change.stalled)),
+    h("progress", { value, max: max || 1, "aria-label": "Data copied", hidden: !isPending(change) }),
+    h("div", { class: "actions", hidden: !isPending(change) }, actionButton(cancel), links),
+  );
 }
 
 const rank = (step) => (step.stalled ? -1 : Object.keys(MOVE_TONES).indexOf(step.state));
@@ -101,7 +91,7 @@ function splitsTable(splits) {
     bytes(split.bytesDone),
     split.pauseMs === null ? "–" : duration(split.pauseMs),
     stateOf(split),
-    split.stalled ?? "",
+    said(split.stalled),
   ];
   return [
     h("h2", null, "Splits"),
@@ -121,7 +111,7 @@ export function movesTable(moves, withState) {
     broker(move.to),
     bytes(move.bytes),
   ];
-  const observed = (move) => [...planned(move), bytes(move.bytesDone), stateOf(move), move.stalled ?? ""];
+  const observed = (move) => [...planned(move), bytes(move.bytesDone), stateOf(move), said(move.stalled)];
   const columns = ["Partition", "From", "To", { title: "Size", n: true }];
   if (withState) columns.push({ title: "Copied", n: true }, "State", "Waits for");
   return [
@@ -149,20 +139,22 @@ function details(change) {
 
 export function show(content, id) {
   const title = `Change ${id}`;
+  let spoken = null;
   const draw = () => {
-    const { value: change, error } = polled;
-    if (change ? !isPending(change) : error?.status === 404) polled.close();
-    if (change) announce(`${title} is ${statusWord(change)}.`);
+    const change = polled.value;
+    if (change && !isPending(change)) polled.close();
+    if (change && spoken !== statusWord(change)) {
+      spoken = statusWord(change);
+      announce(`${title} is ${spoken}.`);
+    }
     fill(
       content,
       h("p", { class: "crumb" }, h("a", { href: "#/cluster" }, "Cluster")),
       h("h1", { tabindex: "-1" }, title),
-      h("div", null, loading(polled)),
-      change && [progress(change), warnings(change.warnings), details(change)],
+      dated(polled, change && [progress(change, polled), warnings(change.warnings), details(change)]),
     );
   };
-  const polled = poll(`${CHANGES}/${id}`, POLL_MS, draw);
-  const progress = progressOf(polled, draw);
+  const polled = new Poll(`${CHANGES}/${id}`, draw, OFTEN_MS);
   draw();
-  return { title, close: polled.close };
+  return { title, update: draw, close: () => polled.close() };
 }

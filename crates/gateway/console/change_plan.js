@@ -1,8 +1,8 @@
 // The dialogue before a change of the cluster. It shows a dry run, and only then offers to start.
 
-import { ask } from "./api.js";
+import { confirmAction, dryRun } from "./action.js";
 import { CHANGES, movesTable, warnings } from "./change.js";
-import { announce, command, dialog, fill, h, isOpen, trouble } from "./page.js";
+import { command, h } from "./page.js";
 import { bytes, plural, some, together } from "./words.js";
 
 function sentence(plan) {
@@ -36,66 +36,28 @@ function shown(plan, commandLine) {
 
 // `choices` are what the operator may ask for, each {label, request, commandLine}. With `question`, they choose one.
 export function openChange({ title, verb, question, choices }) {
-  dialog(title, (body, close) => {
-    let [chosen, plan, error, busy, turn] = [choices[0], null, null, false, 0];
-
-    // Returns the change, unless the request fails or a later one has overtaken it.
-    const send = async (query) => {
-      turn += 1;
-      const mine = turn;
-      [busy, error] = [true, null];
-      render();
-      const result = await ask("POST", CHANGES + query, { body: chosen.request }).catch((failed) => ({ failed }));
-      if (mine !== turn) return null;
-      [busy, error] = [false, result.failed ?? null];
-      return result.value ?? null;
+  let chosen = choices[0];
+  const form = ({ replan }) => {
+    const onchange = ({ target }) => {
+      chosen = choices[target.selectedIndex];
+      replan();
     };
-    const dryRun = async () => {
-      plan = null;
-      plan = (await send("?dryRun=true")) ?? plan;
-      render();
-      if (plan) announce(sentence(plan));
-    };
-    const start = async () => {
-      const change = await send("");
-      if (change?.status === "UNCHANGED") plan = change;
-      render();
-      // Whoever has left the dialogue meanwhile stays where they are.
-      if (!change || change === plan || !isOpen(body)) return;
-      close();
-      location.hash = `#/changes/${change.id}`;
-    };
-    const choose = (event) => {
-      chosen = choices[event.target.selectedIndex];
-      dryRun();
-    };
-    const render = () => {
-      const options = choices.map(({ label }) => h("option", null, label));
-      const disabled = busy || plan?.status !== "PLANNED";
-      fill(
-        body,
-        question &&
-          h(
-            "div",
-            { class: "form" },
-            h("label", { for: "choice" }, question),
-            h("select", { id: "choice", onchange: choose }, options),
-          ),
-        h(
-          "div",
-          { class: "plan", "aria-busy": `${busy}` },
-          plan ? shown(plan, chosen.commandLine) : busy && h("p", { class: "loading" }, "Planning…"),
-          error && trouble(error),
-        ),
-        h(
-          "div",
-          { class: "actions" },
-          h("button", { type: "button", onclick: close }, "Close"),
-          h("button", { type: "button", onclick: dryRun, disabled: busy }, "Plan again"),
-          h("button", { type: "button", class: "primary", id: "start", onclick: start, disabled }, verb),
-        ),
-      );
-    };
-    dryRun();
+    const options = choices.map(({ label }) => h("option", null, label));
+    return [h("label", { for: "choice" }, question), h("select", { id: "choice", onchange }, options)];
+  };
+  confirmAction({
+    title,
+    planning: {
+      path: CHANGES,
+      plan: async () => ({ ...chosen, change: await dryRun(CHANGES, chosen.request) }),
+      // A gateway that reports no fingerprint cannot keep to a plan. It refuses the field, and so starts nothing.
+      exactly: ({ request, change }) => ({ ...request, plan: change.plan ?? "" }),
+      summary: ({ change }) => sentence(change),
+    },
+    form: question && form,
+    preview: ({ change, commandLine }) => shown(change, commandLine),
+    label: () => verb,
+    isReady: ({ change }) => change.status === "PLANNED",
+    run: ({ value }) => ({ hash: `#/changes/${value.id}` }),
   });
 }

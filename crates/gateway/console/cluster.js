@@ -1,56 +1,72 @@
-// The cluster as the gateway streams it, and what is being done to it; pages are told when either changes.
+// The cluster as the gateway streams it, and the rebalance that is running. Pages are told when either changes.
 
-import { get, stream } from "./api.js";
+import { Source } from "./age.js";
+import { stream } from "./api.js";
 import { ownPrefixes } from "./caller.js";
+import { Poll } from "./polling.js";
 
-const LOOK_MS = 2_000;
 // Changes of leadership that the page remembers.
 const CHANGES_MAX = 200;
 
+/**
+ * @typedef {object} LeaderChange
+ * @property {Date} at when the old leader was seen to be gone
+ * @property {Date | null} since null, unless that happened after this time, while the page was told nothing
+ * @property {number} partitionId
+ * @property {number | null} from
+ * @property {number | null} to
+ * @property {number} term
+ * @property {{ms: number, isExact: boolean}} [outage] how long the partition was seen to have no leader
+ */
+
+const listeners = new Set();
+
+function tell() {
+  for (const listener of listeners) listener();
+}
+
 export const cluster = {
   view: null,
-  // When the gateway was heard last, whether or not anything had changed, and whether it would tell that now.
-  heardAt: null,
-  live: false,
-  // {running, last, paused}: the run under way, the last one, and whether ownership is paused (null: nobody can tell).
-  operations: { running: null, last: null, paused: null },
-  // Newest first: {since, at, partitionId, from, to, term}. `since` is null, unless the change took from then until
-  // `at`, or happened in between while the page was told nothing.
+  /** The source of `view`. When it is old, so is the whole page. */
+  connection: new Source(tell),
+  /** @type {Poll | null} The running rebalance and the last one. */
+  balance: null,
+  /** @type {LeaderChange[]} Newest first. */
   changes: [],
 };
 
-const listeners = new Set();
 let end = () => {};
-let looking = null;
-// How many looks have begun, and which of them answered last: a slow answer must not replace a newer one.
-let [looks, answered] = [0, 0];
-// When the gateway had been heard before this stream, until the first that it tells, which may be as old.
+// When the last event or comment arrived before this stream's first event, which may tell what is as old.
 let since = null;
 
-// `listener(what)` hears "view", with the partitions that changed, "operations" and "live".
-// Returns how to stop it.
+/** The rebalance that is known to run now, or null. */
+export const running = () => (cluster.balance?.isCurrent ? cluster.balance.value.runningRebalance : null);
+
+/** @returns {() => void} how to stop it */
 export function subscribe(listener) {
   listeners.add(listener);
   return () => listeners.delete(listener);
 }
 
-const tell = (what, partitions) => listeners.forEach((listener) => listener(what, partitions));
-
-export function start(state) {
+export function start() {
   stop();
-  end = stream("/cluster/v2/topology/events", take, (text, error) => {
-    cluster.live = text === "live";
-    if (cluster.live) since = cluster.heardAt;
-    tell("live");
-    state(text, error);
-  }, () => (cluster.heardAt = new Date()));
-  if (!ownPrefixes()) look();
+  [cluster.view, cluster.connection] = [null, new Source(tell)];
+  end = stream("/cluster/v2/topology/events", cluster.connection, take, () => {
+    since = cluster.connection.heardAt;
+  });
+  cluster.balance = ownPrefixes() ? null : new Poll("/cluster/v2/rebalance", tell);
 }
 
 export function stop() {
   end();
-  clearTimeout(looking);
-  looking = null;
+  cluster.connection.close();
+  cluster.balance?.close();
+}
+
+/** For after an action. */
+export function refresh() {
+  tell();
+  cluster.balance?.again();
 }
 
 function take(name, data) {
@@ -70,40 +86,20 @@ function take(name, data) {
   }
   since = null;
   cluster.changes.length = Math.min(cluster.changes.length, CHANGES_MAX);
-  tell("view", name === "snapshot" ? null : data.partitions.map((partition) => partition.partitionId));
+  tell();
 }
 
-// A failover arrives as the loss of a leader and then an election. The election replaces the loss, so that it is one change.
+// A failover arrives as the loss of a leader and then an election. Together they are one change, with an outage.
 function recordChange(from, { partitionId, leader, term }) {
-  const change = { since, at: cluster.heardAt, partitionId, from, to: leader, term };
+  const at = cluster.connection.heardAt;
   const loss = cluster.changes.find((earlier) => earlier.partitionId === partitionId && earlier.to === null);
-  if (loss) {
-    change.from = loss.from;
-    change.since = loss.since ?? loss.at;
-  }
+  const change = loss
+    ? { ...loss, to: leader, term, outage: { ms: (since ?? at) - loss.at, isExact: !since && !loss.since } }
+    : { since, at, partitionId, from, to: leader, term };
   cluster.changes = [change, ...cluster.changes.filter((earlier) => earlier !== loss)];
 }
 
 function merged(all, changed, key) {
   const by = new Map(changed.map((item) => [item[key], item]));
   return all.map((item) => by.get(item[key]) ?? item);
-}
-
-// What the stream does not tell. Asked again soon after somebody acted, else every two seconds while the page is seen.
-export async function look() {
-  clearTimeout(looking);
-  if (document.visibilityState === "visible") {
-    const mine = ++looks;
-    try {
-      const [balance, ownership] = await Promise.all([get("/cluster/v2/rebalance"), get("/ESCManager/internal/ownership")]);
-      if (mine < answered) return;
-      answered = mine;
-      cluster.operations = { running: balance.runningRebalance, last: balance.lastCompletedRebalance, paused: ownership.paused };
-      tell("operations");
-    } catch (error) {
-      if (error.status === 401 || error.reason === "FORBIDDEN") return;
-    }
-  }
-  clearTimeout(looking);
-  looking = setTimeout(look, LOOK_MS);
 }

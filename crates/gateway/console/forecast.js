@@ -28,10 +28,10 @@ export async function recentAppendRate() {
  * What speaks against a rebalance. These are the conditions of the recording rule
  * cluster:evenkeel_rebalance_safe:bool.
  * @param {{brokers: any[], partitions: any[], health: any}} view
- * @param {{running: object | null, paused: boolean | null}} operations
+ * @param {object | null} running the rebalance that is running
  * @returns {string[]}
  */
-function obstacles({ brokers, partitions, health }, { running, paused }) {
+function obstacles({ brokers, partitions, health }, running) {
   const down = brokers.filter((broker) => !broker.reachable).map((broker) => broker.nodeId);
   const leaderless = partitions.filter((partition) => partition.leader === null).length;
   const behind = partitions.flatMap((partition) => partition.replicas.filter(lags).map((replica) => replica.nodeId));
@@ -40,7 +40,7 @@ function obstacles({ brokers, partitions, health }, { running, paused }) {
     nodes.length > 0 && (nodes.length === 1 ? `Broker ${nodes[0]} ${one}.` : `Brokers ${some(nodes)} ${many}.`);
   const found = [
     running && "A rebalance is running.",
-    paused && "Rebalancing is paused.",
+    health.paused && "Rebalancing is paused.",
     named(down, "is down", "are down"),
     leaderless > 0 && `${plural(leaderless, "partition has", "partitions have")} no leader.`,
     // Only the gateway knows how much lag its runs allow.
@@ -51,12 +51,12 @@ function obstacles({ brokers, partitions, health }, { running, paused }) {
 
 /**
  * @param {{brokers: any[], partitions: any[], health: any}} view
- * @param {{running: object | null, paused: boolean | null}} operations
+ * @param {object | null} running the rebalance that is running
  * @param {AppendRate | null} rate
  * @returns {Timing}
  */
-export function timing(view, operations, rate) {
-  const against = obstacles(view, operations);
+export function timing(view, running, rate) {
+  const against = obstacles(view, running);
   if (against.length > 0) return { tone: "warn", headline: "Not a good time.", reason: against.join(" ") };
   const isBusy = rate !== null && rate.mean >= rate.threshold;
   const load = isBusy ? ` Leaders replicate ${bytes(Math.round(rate.mean))}/s, so some writes will wait briefly.` : "";

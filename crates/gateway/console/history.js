@@ -1,33 +1,19 @@
 // Earlier runs, and what operators did.
 
-import { get } from "./api.js";
-import { fill, h, table, trouble } from "./page.js";
+import { dated } from "./age.js";
+import { fill, h, table } from "./page.js";
+import { Poll } from "./polling.js";
+import { said } from "./remedies.js";
 import { clock, count, duration, outcomeWord } from "./words.js";
 
 const ENTRIES_SHOWN = 200;
 
-// A page that asks once, and again when a run may have ended.
+// A page that shows one resource.
 function asked(content, title, path, shown) {
-  let seen = null;
-  const ask = async () => {
-    let part;
-    try {
-      part = shown(await get(path));
-    } catch (error) {
-      part = trouble(error);
-    }
-    fill(content, h("h1", { tabindex: "-1" }, title), part);
-  };
-  fill(content, h("h1", { tabindex: "-1" }, title), h("p", { class: "loading" }, "Loading…"));
-  ask();
-  return {
-    title,
-    update: (what) => {
-      if (what !== "operations" || seen === Math.floor(Date.now() / 2_000)) return;
-      seen = Math.floor(Date.now() / 2_000);
-      ask();
-    },
-  };
+  const draw = () => fill(content, h("h1", { tabindex: "-1" }, title), dated(polled, polled.value && shown(polled.value)));
+  const polled = new Poll(path, draw);
+  draw();
+  return { title, close: () => polled.close() };
 }
 
 export function showHistory(content) {
@@ -43,10 +29,10 @@ export function showHistory(content) {
 
 export function showAudit(content) {
   return asked(content, "Audit", `/cluster/v2/audit?limit=${ENTRIES_SHOWN}`, ({ entries }) => [
-    entries.length === ENTRIES_SHOWN && h("p", { class: "hint" }, `The newest ${count(ENTRIES_SHOWN)}; GET /cluster/v2/audit?limit=1000 has more.`),
+    entries.length === ENTRIES_SHOWN && h("p", { class: "hint" }, `The newest ${count(ENTRIES_SHOWN)}. `, h("code", null, "evenkeel audit --limit 1000"), " shows more."),
     table("Operator actions, newest first", [{ title: "No.", n: true }, "Time", "Caller", "Source", "Action", "Outcome", "Detail"],
       entries.map((entry) => [`${entry.number}`, clock(entry.at), entry.who, h("code", null, entry.source ?? "–"), [entry.action, entry.target && ` ${entry.target}`],
-        [entry.outcome, entry.rebalanceId && [" ", h("a", { href: `#/runs/${entry.rebalanceId}` }, `rebalance ${entry.rebalanceId}`)]], entry.detail ?? ""]),
+        [entry.outcome, entry.rebalanceId && [" ", h("a", { href: `#/runs/${entry.rebalanceId}` }, `rebalance ${entry.rebalanceId}`)]], said(entry.detail)]),
       "No entries yet."),
   ]);
 }

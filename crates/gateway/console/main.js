@@ -1,5 +1,6 @@
 // Which page is shown, and what is around it.
 
+import { silence } from "./age.js";
 import { onUnauthorized, token } from "./api.js";
 import * as audit from "./history.js";
 import * as broker from "./broker.js";
@@ -14,18 +15,20 @@ import * as partition from "./partition.js";
 import * as pools from "./pools.js";
 import { openRebalance } from "./rebalance.js";
 import * as records from "./records.js";
+import { said } from "./remedies.js";
 import * as run from "./run.js";
 import { signIn } from "./sign_in.js";
+import { sentence } from "./words.js";
 
 const OVERVIEW = /^#?\/?$/;
-// A page is show(element, ...captured) → {title, update(what, partitions), close()}; the last two may be missing.
+// A page is show(element, ...captured) → {title, update(), close()}; the last two may be missing.
 const PAGES = [
   [OVERVIEW, overview.show],
   [/^#\/partitions(?:\?(.*))?$/, matrix.show],
   [/^#\/records(?:\?(.*))?$/, records.show],
   [/^#\/partitions\/(\d+)$/, partition.show],
   [/^#\/brokers\/(\d+)$/, broker.show],
-  [/^#\/runs\/(\d+)$/, run.show],
+  [/^#\/runs\/(\d+|latest)$/, run.show],
   [/^#\/cluster$/, membership.show],
   [/^#\/changes\/(\d+)$/, change.show],
   [/^#\/pools$/, pools.showPools],
@@ -36,6 +39,7 @@ const PAGES = [
 
 const content = document.getElementById("content");
 const connection = document.getElementById("connection");
+const banner = document.getElementById("age");
 const signOut = document.getElementById("sign-out");
 const rebalance = document.getElementById("rebalance");
 const who = document.getElementById("caller");
@@ -44,6 +48,7 @@ let page = null;
 let offered = JSON.stringify([true, null]);
 let signingIn = false;
 let spoken = null;
+let wasLive = false;
 
 function missing(element) {
   fill(element, h("h1", { tabindex: "-1" }, "There is no such page"), h("p", null, h("a", { href: "#/" }, "Go to the overview")));
@@ -52,7 +57,7 @@ function missing(element) {
 
 // Its dialogue would be about a page that is not there any more.
 function leave() {
-  document.querySelector("dialog[open]")?.close();
+  for (const dialog of document.querySelectorAll("dialog[open]")) dialog.close();
   page?.close?.();
   page = null;
 }
@@ -82,12 +87,18 @@ function navigate(byHand = true) {
   }
 }
 
-function connected(text, error) {
-  connection.textContent = text;
-  connection.className = `connection ${text === "live" ? "live" : "broken"}`;
-  connection.title = error?.message ?? "";
+// Without the gateway's stream, everything on the page is old.
+function showConnection() {
+  const source = cluster.connection;
+  const [isOld, isLive] = [source.isOld && !signingIn, source.isCurrent && !signingIn];
+  fill(connection, signingIn ? "signed out" : isOld ? "reconnecting" : isLive ? "live" : "connecting");
+  connection.className = `connection ${isLive ? "live" : "broken"}`;
+  document.body.classList.toggle("stale", isOld);
+  const why = source.error ? said(sentence(source.error.message)) : "Check whether the gateway hangs, or the network is down.";
+  fill(banner, isOld && h("p", { class: "age" }, h("strong", null, silence(source)), source.heardAt && " This page is out of date.", " ", why));
   // Roles may have changed while there was no connection.
-  if (text === "live") identify().then(offer);
+  if (isLive && !wasLive) identify().then(offer);
+  wasLive = isLive;
 }
 
 // Shows who is signed in, and offers what they may do.
@@ -113,7 +124,8 @@ async function begin() {
   // A token's prefixes decide which page comes first.
   if (token.get() !== null) offer(await identify());
   if (signingIn) return;
-  start(connected);
+  start();
+  showConnection();
   navigate(false);
 }
 
@@ -122,7 +134,7 @@ onUnauthorized((problem) => {
   signingIn = true;
   stop();
   leave();
-  connected("signed out");
+  showConnection();
   token.clear();
   signOut.hidden = true;
   who.hidden = true;
@@ -144,13 +156,13 @@ document.getElementById("skip").onclick = (event) => {
   content.focus();
 };
 addEventListener("hashchange", () => navigate());
-document.addEventListener("visibilitychange", () => document.visibilityState === "visible" && page?.update?.("operations"));
-subscribe((what, partitions) => {
-  page?.update?.(what, partitions);
+subscribe(() => {
+  showConnection();
+  page?.update?.();
   if (cluster.view === null) return;
   document.getElementById("cluster-name").textContent = cluster.view.health.clusterName ?? "";
-  const said = overview.spokenVerdict();
-  if (spoken !== null && spoken !== said) announce(said);
-  spoken = said;
+  const verdict = overview.spokenVerdict();
+  if (spoken !== null && spoken !== verdict) announce(verdict);
+  spoken = verdict;
 });
 begin();

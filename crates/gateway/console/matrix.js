@@ -1,10 +1,9 @@
 // Partitions × brokers, live, a page at a time.
 
 import { cluster } from "./cluster.js";
-import { bar, fill, h, partitionLink, remember } from "./page.js";
-import { brokerState } from "./overview.js";
+import { bar, brokerState, fill, h, partitionLink, remember } from "./page.js";
 import { FILTERS, ORDERS, SEARCH_HELP, parseSearch, sorted } from "./partition_list.js";
-import { byPriority, bytes, count, marginTone, plural, rate, role } from "./words.js";
+import { byPriority, bytes, count, ifLed, marginTone, plural, rate, role } from "./words.js";
 
 const PAGE_SIZE = 25;
 // Rows change places no more often than this, and never under the pointer or the focus.
@@ -64,7 +63,7 @@ export function show(content, query) {
       view.brokers.map((broker) => h("th", { scope: "col", class: "broker" }, h("a", { href: `#/brokers/${broker.nodeId}`, "aria-label": `broker ${broker.nodeId}` }, h("span", { class: "long" }, "broker "), `${broker.nodeId}`), " ", brokerState(broker))),
       numbers("Writes/s", "Reads/s", "Size", "Records", "Term", "Margin")));
     fill(body, wanted.slice((at - 1) * PAGE_SIZE, at * PAGE_SIZE).map((partition) => row(partition, view.brokers, hottest)));
-    const turn = (id, text, to) => h("button", { type: "button", id, disabled: to < 1 || to > pages, onclick: () => go(to) }, text);
+    const turn = (id, text, to) => h("button", { type: "button", id, disabled: to < 1 || to > pages, onclick: () => [go(to), scrollTo(0, 0)] }, text);
     fill(pager, pages > 1 && h("div", { class: "pager" }, turn("previous", "Previous", at - 1), h("span", { class: "hint", role: "status" }, `Page ${count(at)} of ${count(pages)}`), turn("next", "Next", at + 1)));
     const all = plural(view.partitions.length, "partition");
     fill(shown, !matches ? SEARCH_HELP : wanted.length === view.partitions.length ? all : `${count(wanted.length)} of ${all}`);
@@ -80,7 +79,7 @@ function row(partition, brokers, hottest) {
     h("th", { scope: "row", class: "n" }, partitionLink(partition.partitionId)),
     h("td", { class: "n" }, h("span", { class: "gauge" }, rate(load?.work), bar(load?.work ?? 0, hottest))),
     brokers.map((broker) => cell(partition, by.get(broker.nodeId), brokers)),
-    [rate(load?.writesPerSecond), rate(load?.readsPerSecond), bytes(partition.sizeBytes), count(partition.records), count(partition.term)].map((text) => h("td", { class: "n" }, text)),
+    [rate(load?.writesPerSecond), rate(load?.readsPerSecond), bytes(ifLed(partition, partition.sizeBytes)), count(ifLed(partition, partition.records)), count(partition.term)].map((text) => h("td", { class: "n" }, text)),
     h("td", { class: `n ${marginTone(partition.quorumMargin, partition.replicas.length) ?? ""}` }, `${partition.quorumMargin}`));
 }
 

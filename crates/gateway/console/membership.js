@@ -1,14 +1,14 @@
 // The brokers in the cluster map, what can be done with each, and the changes so far.
 
+import { dated } from "./age.js";
 import { operating } from "./caller.js";
-import { CHANGES, changeLink, isPending, progressOf, status, took, warnings } from "./change.js";
+import { CHANGES, changeLink, isPending, progress, status, took, warnings } from "./change.js";
 import { openChange } from "./change_plan.js";
-import { brokerLink, facts, fill, h, table } from "./page.js";
-import { loading, poll } from "./polling.js";
+import { cluster } from "./cluster.js";
+import { brokerLink, brokerState, facts, fill, h, table } from "./page.js";
+import { OFTEN_MS, Poll } from "./polling.js";
 import { bytes, clock, count, some } from "./words.js";
 
-const MAP_POLL_MS = 2_000;
-const CHANGES_POLL_MS = 1_000;
 const STATE_TONES = { ACTIVE: "good", WAITING: "note", LEAVING: "warn", LEFT: "same" };
 
 const isMember = (broker) => broker.state === "ACTIVE" || broker.state === "LEAVING";
@@ -60,16 +60,20 @@ function actions(broker, spares, disabled) {
   ];
 }
 
+// The stream has only the members.
+function condition({ nodeId, reachable, state }) {
+  const member = cluster.view?.brokers.find((broker) => broker.nodeId === nodeId);
+  if (member) return member.state !== "up" && [" ", brokerState(member)];
+  return !reachable && state !== "LEFT" && [" ", brokerState({ state: "down" })];
+}
+
 function brokersTable({ brokers }, isChanging) {
   const spares = brokers.filter(canJoin);
   const numbers = ["Replicas", "Leads", "Size"].map((title) => ({ title, n: true }));
   const columns = ["Broker", "State", { title: "Zone", class: "text" }, "Address", ...numbers];
   const row = (broker) => [
     isMember(broker) ? brokerLink(broker.nodeId) : `broker ${broker.nodeId}`,
-    [
-      h("span", { class: `state ${STATE_TONES[broker.state]}` }, broker.state.toLowerCase()),
-      !broker.reachable && broker.state !== "LEFT" && [" ", h("span", { class: "state bad" }, "down")],
-    ],
+    [h("span", { class: `state ${STATE_TONES[broker.state]}` }, broker.state.toLowerCase()), condition(broker)],
     h("bdi", null, broker.zone || "–"),
     h("code", null, broker.address),
     count(broker.replicas),
@@ -126,20 +130,22 @@ export function show(content) {
     fill(
       content,
       h("h1", { tabindex: "-1" }, "Cluster"),
-      h("div", null, pending && progress(pending, changeLink(pending, "Show details"))),
-      h("div", null, loading(map), map.value && warnings(map.value.warnings)),
-      h("div", { id: "brokers" }, map.value && [mapFacts(map.value), brokersTable(map.value, Boolean(pending))]),
+      h("div", null, pending && dated(history, progress(pending, history, changeLink(pending, "Show details")))),
+      dated(
+        map,
+        h("div", null, map.value && warnings(map.value.warnings)),
+        h("div", { id: "brokers" }, map.value && [mapFacts(map.value), brokersTable(map.value, Boolean(pending))]),
+      ),
       h("h2", null, "Changes"),
-      h("div", { id: "changes" }, loading(history), history.value && historyTable(history.value.changes)),
+      h("div", { id: "changes" }, dated(history, history.value && historyTable(history.value.changes))),
     );
   };
-  const map = poll("/cluster/v2/map", MAP_POLL_MS, draw);
-  const history = poll(CHANGES, CHANGES_POLL_MS, draw);
-  const progress = progressOf(history, draw);
+  const map = new Poll("/cluster/v2/map", draw);
+  const history = new Poll(CHANGES, draw, OFTEN_MS);
   draw();
   const close = () => {
     map.close();
     history.close();
   };
-  return { title: "Cluster", close };
+  return { title: "Cluster", update: draw, close };
 }

@@ -1,76 +1,58 @@
 // How the cluster is, in one sentence and a few numbers; what is being done; and who leads how much.
 
+import { actionButton } from "./action.js";
 import { showActivity } from "./activity.js";
+import { dated } from "./age.js";
 import { ask } from "./api.js";
 import { operating } from "./caller.js";
 import { CHANGES, changeLink, isPending } from "./change.js";
-import { cluster, look } from "./cluster.js";
-import { bar, brokerLink, facts, fill, h, partitionLink, table, trouble } from "./page.js";
-import { poll } from "./polling.js";
-import { planFor } from "./rebalance.js";
-import { afterwards, bytes, clock, count, largestLag, marginTone, plural, quorumMargin, rate, split, takingPart, verdict } from "./words.js";
+import { cluster, running } from "./cluster.js";
+import { bar, brokerLink, brokerState, facts, fill, h, partitionLink, table } from "./page.js";
+import { Poll } from "./polling.js";
+import { currentPlan } from "./rebalance.js";
+import { said } from "./remedies.js";
+import { TRAFFIC, busiestKeys, callers } from "./traffic.js";
+import { afterwards, bytes, clock, count, duration, largestLag, marginTone, plural, quorumMargin, rate, split, takingPart, totalRecords, verdict } from "./words.js";
 
 const CHANGES_SHOWN = 12;
-const CHANGES_POLL_MS = 5_000;
 
-export const spokenVerdict = () => verdict(cluster.view, cluster.operations).headline;
+export const spokenVerdict = () => verdict(cluster.view, running()).headline;
 
 export function show(content) {
   // The charts draw themselves, between what is drawn here.
   const [above, charts, below] = [h("div"), h("section", { "aria-labelledby": "activity" }), h("div")];
   content.replaceChildren(above, charts, below);
+  // Made again and again while it is compared.
   let plan = null;
-  let planError = null;
-  let planning = false;
-  // A plan is of the leaders that there were.
-  let plannedFor = null;
-  let resumeError = null;
-  const resume = async () => {
-    try {
-      await ask("PUT", "/ESCManager/internal/ownership/resume");
-      resumeError = null;
-      look();
-    } catch (error) {
-      resumeError = error;
-      render();
-    }
-  };
-  const leaders = () => cluster.view.partitions.map((partition) => partition.leader).join();
-  const compare = async () => {
-    [planning, plannedFor] = [true, leaders()];
-    render();
-    try {
-      [plan, planError] = [(await planFor({})).runningRebalance, null];
-    } catch (error) {
-      [plan, planError] = [null, error];
-    }
-    planning = false;
+  const compare = () => {
+    plan?.close();
+    plan = plan ? null : new Poll(currentPlan, render);
     render();
   };
   const render = () => {
-    const { view, operations, heardAt, live } = cluster;
+    const { view } = cluster;
     if (view === null) return fill(above, h("h1", { tabindex: "-1" }, "Overview"), h("p", { class: "loading" }, "Waiting for the gateway…"));
-    if (plan && plannedFor !== leaders()) plan = null;
-    const { tone, headline, remedy, rest } = verdict(view, operations);
+    const { tone, headline, remedy, rest } = verdict(view, running());
     fill(above,
       h("h1", { class: "unseen", tabindex: "-1" }, "Overview"),
-      h("section", { class: `verdict ${live ? tone : "warn"}`, "aria-label": "Verdict" },
-        h("p", { class: "headline", id: "verdict" }, !live && `No update since ${clock(heardAt)}. Last known state: `, headline), remedy && h("p", { class: "remedy" }, withCode(remedy)),
-        rest.map((finding) => h("p", { class: "finding" }, withCode(finding)))),
+      h("section", { class: `verdict ${tone}`, "aria-label": "Verdict" },
+        h("p", { class: "headline", id: "verdict" }, said(headline)), remedy && h("p", { class: "remedy" }, said(remedy)),
+        rest.map((finding) => h("p", { class: "finding" }, said(finding)))),
       numbers(view),
-      h("section", { "aria-labelledby": "under-way" }, h("h2", { id: "under-way" }, "In progress"), underWay(view, operations, history.value?.changes.find(isPending), resume), resumeError && trouble(resumeError)));
+      h("section", { "aria-labelledby": "under-way" }, h("h2", { id: "under-way" }, "In progress"), underWay(view, history)));
     fill(below,
       h("section", { "aria-labelledby": "loads" },
         h("div", { class: "section-head" }, h("h2", { id: "loads" }, "Brokers"),
-          h("button", { type: "button", onclick: compare, ...operating(planning), id: "compare" }, planning ? "Planning…" : plan ? "Plan again" : "Compare with the plan")),
-        loads(view, plan), planError && trouble(planError), plan && h("p", { class: "hint" }, inWords(plan))),
+          h("button", { type: "button", onclick: compare, ...operating(), id: "compare", "aria-pressed": `${plan !== null}` }, "Compare with the plan")),
+        loads(view, plan?.isCurrent ? plan.value : null), plan && dated(plan, plan.isCurrent && h("p", { class: "hint", id: "comparison" }, inWords(plan.value)))),
+      h("div", { class: "side-by-side" }, callers(traffic), busiestKeys(traffic)),
       h("section", { "aria-labelledby": "changes" }, h("h2", { id: "changes" }, "Leader changes since this page was opened"), changes()));
   };
-  const history = poll(CHANGES, CHANGES_POLL_MS, render);
+  const [history, traffic] = [new Poll(CHANGES, render), new Poll(TRAFFIC, render)];
   render();
   const closeCharts = showActivity(charts);
   const close = () => {
-    history.close();
+    for (const polled of [history, traffic, plan]) polled?.close();
     closeCharts();
   };
   return { title: "Overview", update: render, close };
@@ -89,11 +71,18 @@ function numbers(view) {
     ["With a leader", `${count(led)} of ${count(partitions)}`, led < partitions ? "bad" : null],
     ["On preferred leader", `${count(home)} of ${count(partitions)}`, off ? "note" : null],
     ["Largest lag", largestLag(view)],
-    ["Records", count(view.partitions.reduce((sum, partition) => sum + partition.records, 0))],
+    ["Records", totalRecords(view)],
   );
 }
 
-function underWay(view, { running, paused }, change, resume) {
+async function resume() {
+  await ask("PUT", "/ESCManager/internal/ownership/resume");
+  return "Rebalancing is resumed.";
+}
+
+function underWay(view, history) {
+  const sources = [cluster.balance, history];
+  const [change, running] = [history.value?.changes.find(isPending), cluster.balance.value?.runningRebalance];
   const lines = [];
   if (change) lines.push(h("li", null, changeLink(change, `Change ${change.id}`), ` since ${clock(change.startedAt)}: ${change.summary}`));
   if (running) {
@@ -101,17 +90,13 @@ function underWay(view, { running, paused }, change, resume) {
     const done = partitions.filter((partition) => partition.progress === "COMPLETED").length;
     lines.push(h("li", null, h("a", { href: `#/runs/${running.rebalanceId}` }, `Rebalance ${running.rebalanceId}`), ` since ${clock(running.startedAt)}: ${count(done)} of ${plural(partitions.length, "partition")} done`, running.cancelRequested && ", cancelling"));
   }
-  if (paused) lines.push(h("li", null, "Rebalancing is paused. ", h("button", { type: "button", id: "resume", onclick: resume, ...operating() }, "Resume")));
+  if (view.health.paused) lines.push(h("li", null, "Rebalancing is paused. ", actionButton({ id: "resume", label: "Resume", title: "Resume rebalancing", run: resume })));
   for (const broker of view.brokers) {
     if (broker.drained) lines.push(h("li", null, brokerLink(broker.nodeId), ` is drained${broker.leaders ? ` and still leads ${count(broker.leaders)}` : ""}`));
     if (broker.stopping && broker.reachable) lines.push(h("li", null, brokerLink(broker.nodeId), " is stopping and transferring its leaders"));
   }
-  return lines.length ? h("ul", { class: "plain" }, lines) : h("p", { class: "none" }, "Nothing.");
-}
-
-export function brokerState(broker) {
-  const [tone, word] = !broker.reachable ? ["bad", "down"] : broker.diskFull ? ["bad", "disk full"] : broker.diskHangs ? ["bad", "disk hung"] : broker.stateDamaged ? ["bad", "damaged"] : broker.stopping ? ["warn", "stopping"] : broker.drained ? ["note", "drained"] : ["good", "up"];
-  return h("span", { class: `state ${tone}` }, word);
+  const unsure = sources.find((source) => source.isOld) ?? sources.find((source) => !source.isCurrent);
+  return dated(unsure ?? history, lines.length ? h("ul", { class: "plain" }, lines) : !unsure && h("p", { class: "none" }, "Nothing."));
 }
 
 function loads(view, plan) {
@@ -120,7 +105,7 @@ function loads(view, plan) {
   const mostRecords = Math.max(1, ...view.brokers.map((broker) => broker.records));
   const mostLoad = Math.max(0, ...view.brokers.map((broker) => broker.load?.work ?? 0));
   const columns = ["Broker", "State", { title: "Leaders", n: true }, { title: "", class: "wide" }, { title: "Preferred for", n: true }, after && { title: "Planned", n: true },
-    { title: "Load", n: true }, { title: "", class: "wide" }, { title: "Records", n: true }, { title: "", class: "wide" }, after && { title: "Planned", n: true }, { title: "Disk free", n: true }].filter(Boolean);
+    { title: "Load", n: true }, { title: "", class: "wide" }, { title: "Records led", n: true }, { title: "", class: "wide" }, after && { title: "Planned", n: true }, { title: "Disk free", n: true }].filter(Boolean);
   const change = (before, planned) => h("span", { class: planned === before ? "same" : "differs" }, count(planned), planned !== before && h("span", { class: "delta" }, ` ${planned > before ? "+" : "−"}${count(Math.abs(planned - before))}`));
   return table("Leaders, load and records per broker", columns, view.brokers.map((broker) => {
     const planned = after?.get(broker.nodeId);
@@ -138,10 +123,7 @@ function inWords(plan) {
 function changes() {
   const by = (node) => (node === null ? "none" : brokerLink(node));
   const time = ({ since, at }) => (since && clock(since) !== clock(at) ? `between ${clock(since)} and ${clock(at)}` : clock(at));
-  return table("Leader changes", ["Time", "Partition", "From", "To", { title: "Term", n: true }],
-    cluster.changes.slice(0, CHANGES_SHOWN).map((change) => [time(change), partitionLink(change.partitionId), by(change.from), by(change.to), count(change.term)]), "None.");
-}
-
-function withCode(text) {
-  return text.split("`").map((part, at) => (at % 2 ? h("code", null, part) : part));
+  const outage = ({ to, outage }) => (to === null ? "since then" : outage ? `${outage.isExact ? "" : "at least "}${duration(outage.ms)}` : "–");
+  return table("Leader changes", ["Time", "Partition", "From", "To", { title: "No known leader", n: true }, { title: "Term", n: true }],
+    cluster.changes.slice(0, CHANGES_SHOWN).map((change) => [time(change), partitionLink(change.partitionId), by(change.from), change.to === change.from ? [by(change.to), " again"] : by(change.to), outage(change), count(change.term)]), "None.");
 }

@@ -1,5 +1,7 @@
 // Builds elements, and brings a page up to date without losing focus, selection or scroll position.
 
+import { brokerTone } from "./words.js";
+
 // Announcements that stay in the page, for those who read them again.
 const ANNOUNCED_MAX = 20;
 const HANDLERS = ["onclick", "onchange", "oninput", "onsubmit", "onpointermove", "onpointerleave"];
@@ -42,7 +44,7 @@ export function morph(from, to) {
     return;
   }
   for (const { name } of [...from.attributes]) if (!to.hasAttribute(name) && name !== "open") from.removeAttribute(name);
-  for (const { name, value } of to.attributes) if (from.getAttribute(name) !== value) from.setAttribute(name, value);
+  for (const { name, value } of to.attributes) if (from.getAttribute(name) !== value && name !== "open") from.setAttribute(name, value);
   for (const name of HANDLERS) from[name] = to[name];
   if (from.dataset.keep !== undefined) return;
   const wanted = [...to.childNodes];
@@ -87,12 +89,6 @@ export function bar(value, most, mark) {
   return drawn;
 }
 
-// What went wrong, in place of what was to be shown.
-export function trouble(error) {
-  const hint = error.status === 403 ? "Sign in with a token that has the required role." : null;
-  return h("div", { class: "trouble", role: "alert" }, h("strong", null, error.title ?? "Error"), " ", error.message, hint && h("p", null, hint));
-}
-
 // Text that is to be copied into a terminal.
 export function command(label, text) {
   const copy = async ({ currentTarget: button }) => {
@@ -108,7 +104,7 @@ export function command(label, text) {
     announce(copied ? `${label} copied` : "the browser does not let this page copy; the text is selected");
   };
   return h("div", { class: "command" }, h("span", { class: "label" }, label), h("code", null, text),
-    h("button", { type: "button", class: "quiet", onclick: copy, "aria-label": `Copy ${label}` }, "Copy"));
+    h("button", { type: "button", class: "quiet", onclick: copy, "data-key": text, "data-keep": true, "aria-label": `Copy ${label}` }, "Copy"));
 }
 
 // Says something to those who listen rather than look; what is added is read out, each after the other.
@@ -122,24 +118,22 @@ export function announce(text) {
 // A modal dialogue. The browser keeps the focus in it, and puts it back where it was afterwards. `fillIn` gets
 // its body and how to close it.
 export function dialog(title, fillIn) {
-  if (document.querySelector("dialog[open]")) return null;
   // One that was closed stays until the browser reports that, which may be after the next click.
-  document.querySelector("dialog")?.remove();
+  document.querySelector("dialog:not([open])")?.remove();
   const close = () => element.close();
   const body = h("div", { class: "dialog-body" });
-  const element = h("dialog", { "aria-labelledby": "dialog-title" },
-    h("div", { class: "dialog-head" }, h("h2", { id: "dialog-title" }, title),
+  const element = h("dialog", { "aria-label": title },
+    h("div", { class: "dialog-head" }, h("h2", { class: "text" }, title),
       h("span", { class: "caller" }, document.getElementById("cluster-name").textContent),
       h("button", { type: "button", class: "quiet", onclick: close, "aria-label": "Close" }, "✕")), body);
   element.addEventListener("close", () => element.remove());
+  // A link may lead to the page that is behind the dialogue.
+  element.addEventListener("click", (event) => event.target.closest("a[href]") && close());
   document.body.append(element);
   fillIn(body, close);
   element.showModal();
-  return element;
 }
 
-// Whether the dialogue with this body is still shown.
-export const isOpen = (body) => body.closest("dialog").open;
-
+export const brokerState = (broker) => h("span", { class: `state ${brokerTone(broker)}` }, broker.state);
 export const brokerLink = (node) => h("a", { href: `#/brokers/${node}` }, `broker ${node}`);
 export const partitionLink = (id) => h("a", { href: `#/partitions/${id}` }, `${id}`);

@@ -1,53 +1,27 @@
 // One partition: its replicas, how far their logs are, and who led it.
 
-import { get } from "./api.js";
+import { dated } from "./age.js";
 import { operating } from "./caller.js";
 import { cluster } from "./cluster.js";
-import { brokerState } from "./overview.js";
-import { brokerLink, facts, fill, h, svg, table, trouble } from "./page.js";
+import { brokerLink, brokerState, facts, fill, h, svg, table } from "./page.js";
+import { OFTEN_MS, Poll } from "./polling.js";
 import { openTransfer } from "./rebalance.js";
-import { byPriority, bytes, clock, count, duration, marginTone, priority, rate, role } from "./words.js";
+import { TRAFFIC, busiestKeys } from "./traffic.js";
+import { byPriority, bytes, clock, count, duration, ifLed, marginTone, priority, rate, role } from "./words.js";
 
-const ASK_MS_MIN = 1_000;
 const TONES = 6;
 
 export function show(content, id) {
-  let [detail, error, asking, again] = [null, null, null, false];
-  const ask = async () => {
-    if (asking) {
-      again = true;
-      return;
-    }
-    asking = setTimeout(() => {
-      asking = null;
-      if (again) ask();
-    }, ASK_MS_MIN);
-    again = false;
-    try {
-      [detail, error] = [await get(`/cluster/v2/partitions/${id}`), null];
-    } catch (failed) {
-      error = failed;
-    }
-    render();
-  };
   const render = () => {
-    const now = cluster.view?.partitions[id - 1];
+    const detail = polled.value;
     // The stream is ahead of what was asked for last.
-    const partition = detail && { ...detail, ...now, replicas: detail.replicas };
+    const partition = detail && { ...detail, ...cluster.view?.partitions[id - 1], replicas: detail.replicas };
     fill(content, h("p", { class: "crumb" }, h("a", { href: "#/partitions" }, "Partitions")), h("h1", { tabindex: "-1" }, `Partition ${id}`),
-      partition ? shown(partition, detail.leaderships) : error ? null : h("p", { class: "loading" }, "Loading…"), h("div", null, error && trouble(error)));
+      dated(polled, partition && shown(partition, detail.leaderships, traffic)));
   };
+  const [polled, traffic] = [new Poll(`/cluster/v2/partitions/${id}`, render, OFTEN_MS), new Poll(TRAFFIC, render)];
   render();
-  ask();
-  const ticking = setInterval(() => document.visibilityState === "visible" && ask(), 2 * ASK_MS_MIN);
-  return {
-    title: `Partition ${id}`,
-    update: (what, partitions) => what === "view" && (partitions === null || partitions.includes(Number(id))) && ask(),
-    close: () => {
-      clearTimeout(asking);
-      clearInterval(ticking);
-    },
-  };
+  return { title: `Partition ${id}`, update: render, close: () => [polled.close(), traffic.close()] };
 }
 
 function sentence(partition) {
@@ -59,7 +33,7 @@ function sentence(partition) {
   return ["good", `Broker ${partition.leader} leads. The partition is balanced.`];
 }
 
-function shown(partition, leaderships) {
+function shown(partition, leaderships, traffic) {
   const [tone, words] = sentence(partition);
   const replicas = [...partition.replicas].sort((a, b) => b.priority - a.priority);
   const brokers = cluster.view?.brokers ?? [];
@@ -72,11 +46,12 @@ function shown(partition, leaderships) {
   }, "Transfer here…");
   return [
     h("section", { class: `verdict ${tone}`, "aria-label": "Verdict" }, h("p", { class: "headline" }, words)),
-    facts(["Writes/s", rate(load?.writesPerSecond)], ["Reads/s", rate(load?.readsPerSecond)], ["Size", bytes(partition.sizeBytes)],
-      ["Records", h("a", { href: `#/records?partition=${id}`, "aria-label": `Browse ${count(partition.records)} records` }, count(partition.records))], ["Term", count(partition.term)], ["Quorum margin", partition.quorumMargin < 0 ? "lost" : `${partition.quorumMargin}`, marginTone(partition.quorumMargin, replicas.length)], ["Replicas", `${replicas.length}`]),
+    facts(["Writes/s", rate(load?.writesPerSecond)], ["Reads/s", rate(load?.readsPerSecond)], ["Size", bytes(ifLed(partition, partition.sizeBytes))],
+      ["Records", partition.leader === null ? "unknown" : h("a", { href: `#/records?partition=${id}`, "aria-label": `Browse ${count(partition.records)} records` }, count(partition.records))], ["Term", count(partition.term)], ["Quorum margin", partition.quorumMargin < 0 ? "lost" : `${partition.quorumMargin}`, marginTone(partition.quorumMargin, replicas.length)], ["Replicas", `${replicas.length}`]),
     h("h2", null, "Replicas"),
     table("Replicas", ["Broker", "Role", { title: "Priority", n: true }, "Health", { title: "Lag, entries", n: true }, { title: "Lag, bytes", n: true }, { title: "Last log index", n: true }, { title: "Committed", n: true }, { title: "Applied", n: true }, { title: "Leadership", class: "buttons" }],
       replicas.map((replica) => [[brokerLink(replica.nodeId), " ", state(replica.nodeId)], h("span", { class: `role ${replica.role}` }, role(replica, brokers)), priority(replica, partition), h("span", { class: `state ${replica.health === "healthy" ? "good" : "bad"}` }, replica.health), count(replica.lagEntries), bytes(replica.lagBytes), count(replica.lastLogIndex), count(replica.commitIndex), count(replica.appliedIndex), transfer(replica)])),
+    busiestKeys(traffic, id),
     h("h2", null, "Leader history"),
     h("p", { class: "hint" }, "The last 50 leaders that this gateway has seen since it started."),
     timeline(leaderships),

@@ -1,12 +1,11 @@
 // Pools, and who owns which shard of each.
 
+import { dated } from "./age.js";
 import { facts, fill, h, svg, table } from "./page.js";
-import { loading, poll } from "./polling.js";
+import { OFTEN_MS, Poll } from "./polling.js";
 import { memberButtons, moveButton, rebalanceButton } from "./pool_actions.js";
 import { count, duration, plural } from "./words.js";
 
-const LIST_POLL_MS = 3_000;
-const POOL_POLL_MS = 1_000;
 const RANGES_SHOWN_MAX = 8;
 // The stylesheet has so many colours. Beyond that they repeat, and a member is told apart by highlighting it.
 const TONES = 6;
@@ -56,10 +55,12 @@ function grid(pool, highlighted, pick) {
   return [drawn, h("p", { class: "hint" }, `${label}, from 0. Outlined ones have no owner. Click one to look it up.`)];
 }
 
+const isShard = (pool, text) => text !== "" && Number.isInteger(Number(text)) && text >= 0 && text < pool.shards;
+
 function ownerOf(pool, text) {
   if (text === "") return "";
   const shard = Number(text);
-  if (!Number.isInteger(shard) || shard < 0 || shard >= pool.shards) return `Shards are 0 to ${pool.shards - 1}.`;
+  if (!isShard(pool, text)) return `Shards are 0 to ${pool.shards - 1}.`;
   for (const member of pool.members) {
     const grant = member.owns.find((owned) => owned.shard === shard);
     const asked = member.unloading.includes(shard) ? ", and has been asked to unload it" : "";
@@ -131,7 +132,7 @@ export function showPool(content, name) {
         h("label", { for: "shard" }, "Look up shard"),
         h("input", { ...input, oninput: (event) => seek(event.target.value) }),
         h("span", { id: "owner", class: "text", role: "status" }, ownerOf(pool, sought)),
-        sought !== "" && moveButton(pool, Number(sought)),
+        isShard(pool, sought) && moveButton(pool, Number(sought)),
       ),
       pool.unowned > 0 && h("p", { id: "unowned" }, `Without an owner: ${ranges(unownedShards(pool))}.`),
     ];
@@ -151,19 +152,18 @@ export function showPool(content, name) {
     h("div", { id: "members" }, membersTable(pool, highlighted, highlight)),
   ];
   const draw = () => {
-    const pool = polled.error?.status === 404 ? null : polled.value;
+    const pool = polled.value;
     if (!pool?.members.some((member) => member.memberId === highlighted)) highlighted = null;
     fill(
       content,
       h("p", { class: "crumb" }, h("a", { href: "#/pools" }, "Pools")),
       h("h1", { tabindex: "-1", class: "text" }, `Pool ${name}`),
-      h("div", null, loading(polled)),
-      pool && shown(pool),
+      dated(polled, pool && shown(pool)),
     );
   };
-  const polled = poll(`/v1/pools/${name}`, POOL_POLL_MS, draw);
+  const polled = new Poll(`/v1/pools/${name}`, draw, OFTEN_MS);
   draw();
-  return { title: `Pool ${name}`, close: polled.close };
+  return { title: `Pool ${name}`, close: () => polled.close() };
 }
 
 function poolsTable(pools) {
@@ -187,9 +187,9 @@ function poolsTable(pools) {
 export function showPools(content) {
   const draw = () => {
     const title = h("h1", { tabindex: "-1" }, "Pools");
-    fill(content, title, h("div", null, loading(polled)), polled.value && poolsTable(polled.value.pools));
+    fill(content, title, dated(polled, polled.value && poolsTable(polled.value.pools)));
   };
-  const polled = poll("/v1/pools", LIST_POLL_MS, draw);
+  const polled = new Poll("/v1/pools", draw);
   draw();
-  return { title: "Pools", close: polled.close };
+  return { title: "Pools", close: () => polled.close() };
 }

@@ -2,8 +2,9 @@
 
 import { get } from "./api.js";
 import { ownPrefixes } from "./caller.js";
-import { announce, fill, h, partitionLink, remember, table, trouble } from "./page.js";
-import { bytes, count, duration, plural } from "./words.js";
+import { announce, fill, h, partitionLink, remember, table } from "./page.js";
+import { trouble } from "./remedies.js";
+import { bytes, clock, count, duration, plural } from "./words.js";
 
 /**
  * @typedef {object} StoredRecord
@@ -22,17 +23,35 @@ const PAGE_SIZE = 50;
 const PREVIEW_LENGTH = 80;
 const SHOWN_LENGTH_MAX = 65_536;
 
+// Persian, Indic scripts and emoji are written with joiners, and a region's flag with tags.
+const JOINED =
+  /[^\p{ASCII}\p{C}\p{Z}]\p{Join_Control}(?=[^\p{ASCII}\p{C}\p{Z}])|\u{1f3f4}[\u{e0061}-\u{e007a}]{5}\u{e007f}/u;
+const INVISIBLE = /(?![\t\n])[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/u;
+const JOINED_OR_INVISIBLE = new RegExp(`(${JOINED.source})|${INVISIBLE.source}`, "gu");
+
 /**
  * Escapes what is invisible or would reorder the text around it. Tabs and line breaks stay.
  * @param {string} text
  */
 const visible = (text) =>
-  text.replace(/(?![\t\n])[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu, (one) => `\\u{${one.codePointAt(0).toString(16)}}`);
+  text.replace(JOINED_OR_INVISIBLE, (one, joined) => joined ?? `\\u{${one.codePointAt(0).toString(16)}}`);
+
+const CHARACTERS = new Intl.Segmenter();
+
+/**
+ * Cuts a text between two characters as people see them.
+ * @param {string} text
+ * @param {number} length the most UTF-16 code units
+ */
+const shortened = (text, length) =>
+  text.length <= length
+    ? text
+    : text.slice(0, CHARACTERS.segment(text.slice(0, length + 2)).containing(length).index || length);
 
 const notText = () => h("span", { class: "tag" }, "Base64");
 
 /** @param {StoredRecord} record */
-function keyCell({ key, keyBase64 }) {
+export function keyCell({ key, keyBase64 }) {
   const text = visible(key ?? keyBase64).replace(/[\t\n]/g, (one) => (one === "\t" ? "\\t" : "\\n"));
   return [key === undefined && notText(), h("code", { class: "verbatim" }, text)];
 }
@@ -42,18 +61,20 @@ function valueCell({ value, valueBase64 }) {
   const text = value ?? valueBase64;
   const tag = value === undefined && notText();
   if (text === "") return h("span", { class: "same" }, "empty");
-  const preview = visible(text.slice(0, PREVIEW_LENGTH));
+  const preview = visible(shortened(text, PREVIEW_LENGTH));
   if (text.length <= PREVIEW_LENGTH && !text.includes("\n")) return [tag, h("code", { class: "verbatim" }, preview)];
   return h(
     "details",
     null,
     h("summary", null, tag, h("code", null, `${preview}…`)),
-    h("pre", { class: "verbatim", tabindex: "0" }, visible(text.slice(0, SHOWN_LENGTH_MAX))),
+    h("pre", { class: "verbatim", tabindex: "0" }, visible(shortened(text, SHOWN_LENGTH_MAX))),
     text.length > SHOWN_LENGTH_MAX &&
       h(
         "p",
         { class: "hint" },
-        `The first ${count(SHOWN_LENGTH_MAX)} characters. evenkeel get prints the whole value.`,
+        `The first ${count(SHOWN_LENGTH_MAX)} characters. `,
+        h("code", null, "evenkeel get"),
+        " prints the whole value.",
       ),
   );
 }
@@ -67,7 +88,7 @@ const size = ({ value, valueBase64 }) =>
  * @param {string} none what to say if it is empty
  */
 function recordsTable({ records }, none) {
-  const numbers = ["Size", "Version", "Partition", "TTL"].map((title) => ({ title, n: true }));
+  const numbers = ["Size", "Version", "Partition", "TTL when written"].map((title) => ({ title, n: true }));
   const columns = [{ title: "Key", class: "text" }, { title: "Value", class: "value" }, ...numbers];
   const row = (record) => [
     keyCell(record),
@@ -98,6 +119,7 @@ export function show(content, query) {
   let tokens = [];
   /** @type {RecordPage | null} */
   let page = null;
+  let listedAt = null;
   let error = null;
   let turn = 0;
 
@@ -112,6 +134,7 @@ export function show(content, query) {
         "div",
         // What was expanded belongs to one listing.
         { "aria-busy": `${busy}`, "data-key": busy ? turn - 1 : turn },
+        page && h("p", { class: "hint", id: "listed" }, `As of ${clock(listedAt)}. Press List to read again.`),
         page ? recordsTable(page, none) : busy && h("p", { class: "loading" }, "Loading…"),
         error && trouble(error),
       ),
@@ -135,8 +158,9 @@ export function show(content, query) {
       (failed) => [null, failed],
     );
     if (mine !== turn) return;
-    [[page, error], tokens] = [result, wanted];
+    [[page, error], tokens, listedAt] = [result, wanted, new Date()];
     draw(false);
+    if (content.isConnected) scrollTo(0, 0);
     if (page) announce(`Page ${count(tokens.length + 1)}: ${plural(page.records.length, "record")}.`);
   };
   const shortcut = (text) => {

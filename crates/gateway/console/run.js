@@ -1,71 +1,43 @@
 // One run: live while it goes on, and what became of each partition.
 
-import { ask, stream } from "./api.js";
-import { operating } from "./caller.js";
-import { cluster, look } from "./cluster.js";
-import { announce, brokerLink, facts, fill, h, partitionLink, table, trouble } from "./page.js";
-import { clock, count, duration, millis, outcomeWord, plural, takingPart, why } from "./words.js";
+import { actionButton } from "./action.js";
+import { dated } from "./age.js";
+import { Problem, ask, get } from "./api.js";
+import { announce, brokerLink, facts, fill, h, partitionLink, table } from "./page.js";
+import { OFTEN_MS, Poll } from "./polling.js";
+import { said } from "./remedies.js";
+import { clock, count, duration, millis, outcomeWord, plural, sentence, takingPart, why } from "./words.js";
 
+const PATH = "/cluster/v2/rebalance";
 // More rows than anybody reads: those that are done and went well are counted instead.
 const ROWS_MAX = 300;
 
-export function show(content, id) {
-  let [run, error, cancelling] = [null, null, false];
+// `given` is an id, or "latest" for the run that a remedy speaks of.
+export function show(content, given) {
+  let id = given === "latest" ? null : given;
+  const read = async () => {
+    id ??= (await get(`${PATH}/history`)).rebalances[0]?.rebalanceId;
+    if (!id) throw new Problem(404, "Not Found", "there has been no rebalance yet");
+    const run = await get(`${PATH}/${id}`);
+    return { ...run, partitions: takingPart(run) };
+  };
   const cancel = async () => {
-    [error, cancelling] = [null, true];
-    render();
-    try {
-      const { value } = await ask("DELETE", `/cluster/v2/rebalance/${id}`);
-      // Only now is it true that no other transfer starts.
-      run.cancelRequested ||= value.wasRunning;
-      announce(value.wasRunning ? "Cancelling: transfers in flight finish, and no others start." : "The run had ended already.");
-      look();
-    } catch (failed) {
-      [error, cancelling] = [failed, false];
-    }
-    render();
+    const { wasRunning } = (await ask("DELETE", `${PATH}/${id}`)).value;
+    await polled.again();
+    return wasRunning ? "Cancelling: transfers in flight finish, and no others start." : "The run had ended already.";
   };
-  const render = () => fill(content, h("h1", { tabindex: "-1" }, `Rebalance ${id}`), run ? shown(run, cancelling, cancel) : error ? null : h("p", { class: "loading" }, "Reading the run…"), h("div", null, error && trouble(error)));
-  let drawing = null;
-  const later = () => {
-    drawing ??= requestAnimationFrame(() => {
-      drawing = null;
-      render();
-    });
+  let spoken = null;
+  const render = () => {
+    const run = polled.value;
+    if (run?.result) polled.close();
+    const text = run && `Rebalance ${id}: ${run.result ? outcome(run) : progress(run)}`;
+    if (text && text !== spoken) announce(text);
+    spoken = text;
+    fill(content, h("h1", { tabindex: "-1" }, `Rebalance ${id ?? ""}`), dated(polled, run && shown(run, cancel)));
   };
-  const end = stream(`/cluster/v2/rebalance/${id}/events`, (name, data) => {
-    error = null;
-    if (name === "partition") {
-      const at = run.partitions.findIndex((partition) => partition.partitionId === data.partitionId);
-      if (at < 0) run.partitions.push(data);
-      else run.partitions[at] = data;
-      if (data.progress === "COMPLETED") announce(`Partition ${data.partitionId}: ${data.detail ?? data.result}. ${progress(run)}`);
-    } else run = { ...data, partitions: takingPart(data), cancelRequested: data.cancelRequested || Boolean(run?.cancelRequested) };
-    if (name === "finished") {
-      announce(`Rebalance ${id}: ${outcome(run)}`);
-      look();
-    }
-    later();
-    return name === "finished";
-  }, (state, failed) => {
-    if (failed && ![0, 401, 503].includes(failed.status)) [error] = [failed, later()];
-  });
+  const polled = new Poll(read, render, OFTEN_MS / 2);
   render();
-  return {
-    title: `Rebalance ${id}`,
-    // Asked for by somebody else.
-    update: (what) => {
-      const now = cluster.operations.running;
-      if (what === "operations" && run && !run.result && now?.rebalanceId === run.rebalanceId && now.cancelRequested && !run.cancelRequested) {
-        run.cancelRequested = true;
-        later();
-      }
-    },
-    close: () => {
-      end();
-      if (drawing) cancelAnimationFrame(drawing);
-    },
-  };
+  return { title: `Rebalance ${id ?? ""}`.trim(), update: render, close: () => polled.close() };
 }
 
 const done = (run) => run.partitions.filter((partition) => partition.progress === "COMPLETED").length;
@@ -80,22 +52,22 @@ function tally(run) {
 function outcome(run) {
   const words = { COMPLETED: "Completed", CANCELLED: "Cancelled", FAILED: "Ended, but not every partition could be moved" };
   const results = tally(run).map(([result, n]) => `${count(n)} ${outcomeWord(result)}`).join(", ");
-  return `${words[run.result] ?? run.result}: ${results || "nothing to do"}`;
+  const isSpent = run.result === "CANCELLED" && !run.cancelRequested && run.partitions.some((partition) => partition.reason === "BUDGET_SPENT");
+  return `${isSpent ? "Stopped, because the pause budget was spent" : words[run.result] ?? run.result}: ${results || "nothing to do"}`;
 }
 
 const TONES = { COMPLETED: "good", CANCELLED: "warn", FAILED: "bad" };
 
-function shown(run, cancelling, cancel) {
+function shown(run, cancel) {
   const gaps = run.partitions.map((partition) => partition.gapMs).filter((gap) => gap !== null).sort((a, b) => a - b);
   const ended = run.finishedAt !== undefined;
   const elapsed = ended ? duration(new Date(run.finishedAt) - new Date(run.startedAt)) : null;
-  const stopping = run.cancelRequested || cancelling;
   return [
     h("section", { class: `verdict ${ended ? TONES[run.result] : "note"}`, "aria-label": "Progress" },
       h("p", { class: "headline", id: "run-state" }, ended ? `${outcome(run)}.` : `${run.cancelRequested ? "Cancelling" : "Running"}: ${progress(run)}.`),
-      run.waiting && h("p", { id: "run-waiting" }, `${run.waiting[0].toUpperCase()}${run.waiting.slice(1)}.`),
+      run.waiting && h("p", { id: "run-waiting" }, said(sentence(run.waiting))),
       h("progress", { max: Math.max(1, run.partitions.length), value: done(run), "aria-label": "Partitions done" }),
-      !ended && h("div", { class: "actions" }, h("button", { type: "button", class: "danger", id: "cancel", onclick: cancel, ...operating(stopping) }, stopping ? "Cancelling…" : "Cancel"),
+      !ended && h("div", { class: "actions" }, actionButton({ id: "cancel", label: run.cancelRequested ? "Cancelling…" : "Cancel", title: `Cancel rebalance ${run.rebalanceId}`, run: cancel, danger: true, disabled: run.cancelRequested }),
         h("span", { class: "hint" }, "Transfers in flight finish, and no others start."))),
     facts(["Started", clock(run.startedAt)], elapsed && ["Duration", elapsed], ["Policy", run.policy], ["Plan", h("code", null, run.plan)],
       ["Write pause", gaps.length ? `${millis(gaps.reduce((a, b) => a + b, 0))} in total` : "–"],
@@ -119,7 +91,7 @@ function partitions(run) {
   return [
     table("Partitions of this run", [{ title: "Partition", n: true }, "State", "From", "To", { title: "Write pause", n: true }, ...(explained ? ["Why"] : [])],
       sorted.slice(0, ROWS_MAX).map((partition) => [partitionLink(partition.partitionId), state(partition), by(partition.from ?? partition.currentLeader), by(partition.to), millis(partition.gapMs),
-        ...(explained ? [partition.result === "TRANSFERRED" ? "" : why(partition)] : [])]), "No partitions."),
-    sorted.length > ROWS_MAX && h("p", { class: "hint" }, `and ${plural(sorted.length - ROWS_MAX, "more partition")} further down in the same order: GET /cluster/v2/rebalance/${run.rebalanceId} lists them all.`),
+        ...(explained ? [partition.result === "TRANSFERRED" ? "" : said(why(partition))] : [])]), "No partitions."),
+    sorted.length > ROWS_MAX && h("p", { class: "hint" }, `And ${plural(sorted.length - ROWS_MAX, "more partition")}. `, h("code", null, `evenkeel rebalance status ${run.rebalanceId}`), " lists them all."),
   ];
 }

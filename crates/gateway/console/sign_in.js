@@ -1,6 +1,6 @@
 // Asks for a token. It is kept for this tab only, and sent to this gateway only.
 
-import { fill, h } from "./page.js";
+import { h } from "./page.js";
 
 export function signIn(content, problem, done) {
   const field = h("input", { id: "token", type: "password", autocomplete: "off", spellcheck: "false", required: true, "aria-describedby": "token-hint" });

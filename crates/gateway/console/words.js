@@ -5,6 +5,8 @@ const WHOLE = new Intl.NumberFormat("en");
 export const count = (n) => (n === null || n === undefined ? "–" : WHOLE.format(n));
 export const plural = (n, one, many = `${one}s`) => `${count(n)} ${n === 1 ? one : many}`;
 
+export const sentence = (text) => text[0].toUpperCase() + text.slice(1).replace(/\.?$/, ".");
+
 // Per second, or a load.
 export const rate = (n) => (n > 0 && n < 10 ? `${Math.max(0.1, Number(n.toFixed(1)))}` : count(n && Math.round(n)));
 
@@ -51,16 +53,22 @@ const LAG_BYTES_MAX = 8 * 1024 * 1024;
 export const lags = (replica) => !replica.learner && (replica.lagBytes === null ? replica.lagEntries > 0 : replica.lagBytes > LAG_BYTES_MAX);
 
 // The cluster in one sentence, what would help in another, and how bad it is: good, note, warn or bad.
-export function verdict({ health }, operations) {
-  const sentence = (text) => `${text[0].toUpperCase()}${text.slice(1)}.`;
+export function verdict({ health }, isRebalancing) {
   const [first, ...others] = [...health.problems, ...health.warnings];
   const rest = others.map(({ what, fix }) => sentence(`${what}: ${fix}`));
   const routine = first?.kind === "UNBALANCED" || first?.kind === "MAINTENANCE";
   if (!health.healthy) return { tone: health.state === "degraded" ? "warn" : "bad", headline: sentence(`${health.state}: ${first.what}`), remedy: sentence(first.fix), rest };
-  if (operations.running && (!first || routine)) return { tone: "note", headline: "A rebalance is running. Every partition is served.", rest };
+  if (isRebalancing && (!first || routine)) return { tone: "note", headline: "A rebalance is running. Every partition is served.", rest };
   if (first) return { tone: "note", headline: `Healthy, but ${first.what}.`, remedy: sentence(first.fix), rest };
   return { tone: "good", headline: health.balanced ? "Healthy and balanced." : "Healthy.", rest };
 }
+
+// Only a leader knows how many records its partition has, and how large they are.
+export const ifLed = (partition, value) => (partition.leader === null ? null : value);
+export const totalRecords = ({ partitions }) => (partitions.length > 0 && partitions.every((partition) => partition.leader !== null) ? count(partitions.reduce((sum, partition) => sum + partition.records, 0)) : "unknown");
+
+// How bad a broker's state is. The gateway words it, as `evenkeel brokers` does.
+export const brokerTone = (broker) => (broker.state === "up" ? "good" : broker.state === "drained" ? "note" : broker.state?.split(", ").every((word) => ["disk slow", "stopping", "drained"].includes(word)) ? "warn" : "bad");
 
 // Whether priorities decide who should lead. Other policies choose by counts or by load.
 export const byPriority = (view) => (view?.health.policy ?? "primary") === "primary";

@@ -177,7 +177,7 @@ async fn a_rebalance_needs_no_mouse() {
     tab_to(&page, "#compare").await;
     page.press("Enter").await;
     // The page is redrawn around it.
-    until_planned(&page, "would move 1 partition").await;
+    page.until_contains("#comparison", "would move 1 partition").await;
 
     page.go(&cluster.api("/#/partitions")).await;
     page.until_true("document.activeElement?.tagName === 'H1'").await;

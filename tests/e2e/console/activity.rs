@@ -6,7 +6,7 @@ use http::Method;
 
 use super::busy::keep_busy;
 use super::chromium::Page;
-use super::rebalancing::{relaxed, steady, until_planned};
+use super::rebalancing::{relaxed, start_until, steady, until_planned};
 use super::{assert_clean, is_retried};
 
 /// Waits until every value in a chart's legend is known, and above zero.
@@ -61,12 +61,15 @@ async fn failed_requests_stay_in_view_once_they_are_over() {
     let origin = cluster.api("/");
     page.go(&origin).await;
     page.until_contains("#chart-failures", "in 5 s: 0").await;
+    page.until_contains("#chart-failures figcaption", "attempts").await;
     // Those of the cluster's start.
     let before: u32 = page.until_contains("#chart-failures .total strong", "").await.parse().unwrap();
     for _ in 0..7 {
         cluster.records().put(PutRequest::default()).await.unwrap_err();
         let missing = http(Method::GET, &cluster.api("/v2/records/missing")).await.unwrap();
         assert_eq!(missing.status, 404, "which is no failure");
+        let poll = http(Method::GET, &cluster.api("/cluster/v2/activity?seconds=soon")).await.unwrap();
+        assert_eq!(poll.status, 400, "which is not a client's");
     }
     let lines = ["in 5 s: 0".to_owned(), format!("total: {}", before + 7)];
     page.until("#chart-failures .values", "the failures", |text| text.lines().eq(&lines)).await;
@@ -116,7 +119,7 @@ async fn the_policy_load_runs_the_moves_that_were_shown() {
     page.choose("#policy", "load").await;
     until_planned(&page, "--policy load --partition 1 --target 1=0").await;
     page.until_contains("#plan-note", "The cluster is idle").await;
-    page.click_until("#start", "location.hash.startsWith('#/runs/')").await;
+    start_until(&page, "location.hash.startsWith('#/runs/')").await;
     page.until_contains("main .facts", "Policy\nload").await;
     assert_clean(&page, &origin, is_retried);
 }

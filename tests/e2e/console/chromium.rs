@@ -55,7 +55,8 @@ const AIM: &str = "(selector) => {
     const element = document.querySelector(selector);
     if (!element || element.disabled) return null;
     element.scrollIntoView({block: 'nearest'});
-    const box = element.getBoundingClientRect();
+    // A link may span two lines.
+    const box = element.getClientRects()[0] ?? element.getBoundingClientRect();
     const [x, y] = [box.x + box.width / 2, box.y + box.height / 2];
     if (!element.contains(document.elementFromPoint(x, y))) return null;
     window.missed = true;
@@ -68,6 +69,28 @@ const AIM: &str = "(selector) => {
 }";
 /// A new document has neither: the click has hit, and loaded it.
 const HAS_MISSED: &str = "removeEventListener('click', window.judge, true), window.missed === true";
+
+/// A laptop and a phone.
+pub const SCREENS: [(u32, u32); 2] = [(1280, 800), (360, 740)];
+
+/// Given a selector, returns its element's text if all of that is on the screen, and not covered.
+const SEEN: &str = "(selector) => {
+    const element = document.querySelector(selector);
+    if (!element) return null;
+    const {left, right, top, bottom} = element.getBoundingClientRect();
+    const corners = [[left + 2, top + 2], [right - 2, bottom - 2]];
+    return corners.every(([x, y]) => element.contains(document.elementFromPoint(x, y))) ? element.innerText : null;
+}";
+
+/// Given a pattern, keeps the requests whose paths match it in `held`, until `release()` sends them.
+const HOLD: &str = "(pattern) => {
+    const real = window.fetch;
+    window.held = [];
+    window.fetch = (path, options) => new RegExp(pattern).test(path)
+        ? new Promise((done, fail) => held.push({method: options.method, fail, send: () => done(real(path, options))}))
+        : real(path, options);
+    window.release = () => (window.fetch = real, held.forEach(({send}) => send()));
+}";
 
 /// The directory for screenshots of the documents' pages, if they are wanted.
 pub fn pictures() -> Option<OsString> {
@@ -212,6 +235,26 @@ impl Page {
         self.until(selector, part, |text| text.contains(part)).await
     }
 
+    /// Waits until an element with this text can be read without scrolling.
+    pub async fn until_seen(&self, selector: &str, part: &str) {
+        wait_until(&format!("{selector} on the screen: {part}"), async || {
+            match self.try_value(&format!("({SEEN})({})", json!(selector))).await? {
+                Value::String(text) if text.contains(part) => Ok(()),
+                other => Err(other.to_string()),
+            }
+        })
+        .await;
+    }
+
+    /// Holds back the page's requests whose paths match this regular expression.
+    pub async fn hold(&self, pattern: &str) {
+        self.value(&format!("({HOLD})({})", json!(pattern))).await;
+    }
+
+    pub async fn release(&self) {
+        self.value("release()").await;
+    }
+
     /// Waits until an expression is true.
     pub async fn until_true(&self, expression: &str) {
         wait_until(expression, async || match self.try_value(expression).await {
@@ -239,6 +282,12 @@ impl Page {
             Err("it was clicked".to_owned())
         })
         .await;
+    }
+
+    /// The same for a button that acts at once, and shows a refusal in a dialog.
+    pub async fn act_until(&self, selector: &str, expression: &str) {
+        self.click_until(selector, &format!("(document.querySelector('dialog')?.close(), {expression})"))
+            .await;
     }
 
     async fn try_click(&self, selector: &str) -> Result<(), String> {

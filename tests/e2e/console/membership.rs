@@ -6,18 +6,10 @@ use serde_json::json;
 
 use super::accessibility::assert_accessible;
 use super::chromium::Page;
-use super::rebalancing::relaxed;
+use super::rebalancing::{relaxed, start_until, until_planned};
 use super::{assert_clean, is_retried};
 
-/// Waits for a plan that copies something. A broker that is silent for a moment counts as
-/// down, so a refused plan is made again.
-async fn until_planned(page: &Page) {
-    let is_planned = "(() => {
-        if (document.querySelector('dialog [role=alert]')) document.querySelector('#start').previousSibling.click();
-        return document.querySelector('#plan-sentence')?.innerText.includes('would be copied, about');
-    })()";
-    page.until_true(is_planned).await;
-}
+const COPIES: &str = "would be copied, about";
 
 async fn choose(page: &Page, index: usize) {
     let choice = "document.querySelector('#choice')";
@@ -63,12 +55,12 @@ async fn brokers_are_added_and_replaced_after_a_dry_run() {
     // During a pause no move begins, so the change stays to be looked at.
     set_ownership(&cluster, "pause").await;
     page.click("#add-3").await;
-    until_planned(&page).await;
+    until_planned(&page, COPIES).await;
     page.until_contains("dialog .command", "evenkeel cluster add 3").await;
     let history = wait_until("the changes", async || cluster.changes_api(0).history().await).await;
     assert_eq!(history, [], "a dry run starts nothing");
     assert_accessible(&page, "plan of a change").await;
-    page.click_until("#start", "location.hash === '#/changes/1'").await;
+    start_until(&page, "location.hash === '#/changes/1'").await;
     page.until_contains("#change", "Change 1 is stalled").await;
     page.until_contains("#stalled", "paused").await;
     assert_accessible(&page, "change").await;
@@ -77,20 +69,20 @@ async fn brokers_are_added_and_replaced_after_a_dry_run() {
     page.until_true("document.querySelector('#add-4')?.disabled").await;
     assert_accessible(&page, "cluster").await;
     page.picture("console-cluster").await;
-    page.click_until("#cancel-change", "changes.innerText.includes('cancel')").await;
+    page.act_until("#cancel-change", "changes.innerText.includes('cancel')").await;
     page.until_contains("#changes", "cancelled").await;
     set_ownership(&cluster, "resume").await;
 
     until_row(&page, 3, "waiting").await;
     page.click("#replace-1").await;
-    until_planned(&page).await;
+    until_planned(&page, COPIES).await;
     // Broker 3 is in the zone of broker 0.
     choose(&page, 1).await;
     page.until_contains("dialog [role=alert]", "zone").await;
     choose(&page, 0).await;
-    until_planned(&page).await;
+    until_planned(&page, COPIES).await;
     page.until_contains("dialog .command", "evenkeel cluster replace 1 --with 4").await;
-    page.click_until("#start", "location.hash === '#/changes/2'").await;
+    start_until(&page, "location.hash === '#/changes/2'").await;
     page.until_contains("#change", "Change 2 is completed").await;
     page.until_contains("main table", "done").await;
     page.click(".crumb a").await;

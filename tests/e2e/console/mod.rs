@@ -4,7 +4,9 @@
 //! they take the documents' screenshots.
 
 mod accessibility;
+mod actions;
 mod activity;
+mod age;
 mod authentication;
 mod busy;
 mod chromium;
@@ -15,14 +17,15 @@ mod rebalancing;
 mod records;
 mod scale;
 mod stalls;
+mod traffic;
+mod wording;
 
 use chromium::Page;
 
 /// Requests that are repeated if they fail, by the page itself or by its user, as when a plan is out of date.
 fn is_retried(url: &str) -> bool {
     let path = url.split('?').next().unwrap_or(url);
-    let repeated =
-        ["/cluster/v2/rebalance", "/cluster/v2/changes", "/ESCManager/internal/ownership", "/events"];
+    let repeated = ["/cluster/v2/rebalance", "/cluster/v2/changes", "/events"];
     repeated.iter().any(|end| path.ends_with(end))
 }
 

@@ -58,10 +58,18 @@ async fn a_pool_shows_who_owns_each_shard() {
         &format!("worker-3 owns shard {} with token {}.", grant["shard"], grant["token"]),
     )
     .await;
+    let move_it = format!("button[aria-label='Move shard {}']", grant["shard"]);
+    page.click(&move_it).await;
+    page.until("#taker", "all but the owner", |text| text.lines().eq(["worker-1", "worker-2"])).await;
+    page.press("Escape").await;
     let fits = page.value("shards.getBoundingClientRect().bottom <= innerHeight").await;
     assert_eq!(fits, true, "4,096 shards fit on one screen");
     assert_accessible(&page, "pool").await;
     page.picture("console-pool").await;
+    page.click("#shard").await;
+    page.type_text("99").await;
+    page.until_contains("#owner", "Shards are 0 to 4095.").await;
+    assert_eq!(page.value("document.querySelector('[aria-label^=Move]')").await, Value::Null);
     page.click("#members tbody tr:nth-child(2) button").await;
     page.until_true("document.querySelectorAll('#shards .faded').length === 2").await;
     // The middle of 32 rows of 128.

@@ -31,22 +31,27 @@ pub fn steady(spec: Spec) -> Spec {
     spec.broker("raft.lease", ENDLESS_LEASE).broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT)
 }
 
-/// Waits until the plan in the dialog, or otherwise in the overview, contains this text. A plan is made
-/// once, and counts a broker that is silent for a moment as hanging. It is therefore made again.
+/// Waits until the dialog contains this text. A plan is made once, and counts a broker that is silent for a moment
+/// as hanging. It is therefore made again.
 pub async fn until_planned(page: &Page, part: &str) {
     let is_planned = format!(
         "(() => {{
-            const plan = document.querySelector('dialog')
-                ?? document.querySelector('[aria-labelledby=loads]');
+            const dialog = document.querySelector('dialog');
             // Disabled while leaders are asked.
-            const anew = plan?.querySelector('#compare:enabled, .actions :nth-child(2):enabled');
-            if (anew && plan.innerText.includes({})) return true;
+            const anew = dialog?.querySelector('#replan:enabled');
+            if (anew && !dialog.querySelector('[role=alert]') && dialog.innerText.includes({})) return true;
             anew?.click();
-            return plan?.innerText;
+            return dialog?.innerText;
         }})()",
         json!(part)
     );
     page.until_true(&is_planned).await;
+}
+
+/// Confirms the dialog until an expression is true. A plan that a moment's silence has outdated is made again.
+pub async fn start_until(page: &Page, expression: &str) {
+    let replan = "document.querySelector('dialog:has([role=alert]) #replan')?.click()";
+    page.click_until("#start", &format!("({replan}, {expression})")).await;
 }
 
 /// Starts the rebalance of the open dialog, and another only if a transfer overran its pause budget.
@@ -129,7 +134,7 @@ async fn a_failover_is_shown_and_the_dialog_rebalances() {
     page.go(&origin).await;
     page.until("#verdict", "unbalanced", |text| text.starts_with("Healthy, but 4 of 12 leaders")).await;
     page.click("#compare").await;
-    until_planned(&page, "A rebalance now would move 4 partitions.").await;
+    page.until_contains("#comparison", "A rebalance now would move 4 partitions.").await;
     page.go(&cluster.api("/#/partitions")).await;
     page.until_true("document.querySelectorAll('#matrix .down').length === 0").await;
     page.scheme("dark").await;
@@ -186,8 +191,7 @@ async fn a_run_is_followed_and_cancelled_on_its_page() {
     };
 
     let id = follow().await;
-    page.click_until("#cancel", "document.querySelector('#run-state').innerText.startsWith('Cancelled')")
-        .await;
+    page.act_until("#cancel", "document.querySelector('#run-state').innerText.startsWith('Cancelled')").await;
     assert_eq!(api.finished(id).await["result"], "CANCELLED");
 
     // This one ends while nobody looks.
@@ -214,7 +218,7 @@ async fn a_partition_is_transferred_from_its_page() {
     page.click("#transfer-2").await;
     until_planned(&page, "Broker 2 takes 1 partition over from broker 0").await;
     page.until_contains("dialog .command", "--partition 1 --target 1=2").await;
-    page.click_until("#start", "location.hash.startsWith('#/runs/')").await;
+    start_until(&page, "location.hash.startsWith('#/runs/')").await;
     let said = page.until("#run-state", "its end", |text| !text.starts_with("Running")).await;
     let title = page.until_contains("h1", "Rebalance").await;
     assert_eq!(said, "Completed: 1 moved.");
@@ -244,7 +248,7 @@ async fn plans_explain_skips_and_brokers_can_be_drained() {
     page.go(&cluster.api("/#/brokers/2")).await;
     page.until_contains("main", "free of").await;
     page.click("#drain").await;
-    page.click("#confirm-drain").await;
+    page.click("#start").await;
     let has_ended = |text: &str| text.starts_with("Completed") || text.starts_with("Ended");
     // If that run leaves something behind, it is moved soon after.
     page.until("#run-state", "its end", has_ended).await;
@@ -256,17 +260,18 @@ async fn plans_explain_skips_and_brokers_can_be_drained() {
     page.picture("console-broker").await;
     // That it was safe when somebody last looked says nothing about now.
     page.seen(false).await;
-    page.until_true("document.querySelector('#risk') === null").await;
+    page.hold("restart-risk").await;
     page.seen(true).await;
+    page.until_contains("section[aria-labelledby=risk]", "is unknown").await;
+    page.release().await;
     page.until_contains("section[aria-labelledby=risk]", "safe to restart").await;
-    page.click_until("#undrain", "document.querySelector('#drain') !== null").await;
+    page.act_until("#undrain", "document.querySelector('#drain') !== null").await;
 
     set_ownership(&cluster, "pause").await;
     page.go(&origin).await;
     page.until_contains("#verdict", "ownership is paused").await;
-    // The verdict may say so before the button is there.
     page.until_contains("section[aria-labelledby=under-way]", "Rebalancing is paused").await;
-    page.click_until("#resume", "document.querySelector('#resume') === null").await;
+    page.act_until("#resume", "document.querySelector('#resume') === null").await;
     page.until_contains("section[aria-labelledby=under-way]", "Nothing").await;
 
     // The broker should lead two partitions, and cannot be asked.

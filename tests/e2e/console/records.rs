@@ -34,9 +34,12 @@ async fn records_are_listed_by_prefix_and_shown_as_text() {
     page.until_contains("#records tbody tr", "orders/1000\t{\"customer\": \"c-0\"").await;
     assert_eq!(page.value(ROWS).await, 50);
     page.picture("console-records").await;
+    page.size(360, 400).await;
     page.click("#next").await;
     page.until_contains("#records tbody tr", "orders/1050").await;
+    assert_eq!(page.value("scrollY").await, 0);
     assert_eq!(page.value(&format!("[{ROWS}, next.disabled]")).await, serde_json::json!([10, true]));
+    page.size(1280, 860).await;
     page.click("#previous").await;
     page.until_contains("#records tbody tr", "orders/1000").await;
 
@@ -57,6 +60,13 @@ async fn records_are_listed_by_prefix_and_shown_as_text() {
     client.put_with_ttl("brief", "", std::time::Duration::from_secs(3_600)).await.unwrap();
     page.show("#/records?prefix=brief").await;
     page.until_contains("#records", "1 h").await;
+    page.until_contains("#records thead", "TTL when written").await;
+
+    // Joiners belong to these words, but only hide a difference between Latin letters.
+    let joined = "می\u{200c}خواهم 👩\u{200d}👩\u{200d}👧";
+    client.put("joined", format!("{joined} a\u{200d}b"), None).await.unwrap();
+    page.show("#/records?prefix=joined").await;
+    page.until_contains("#records", &format!("{joined} a\\u{{200d}}b")).await;
 
     page.show("#/records?prefix=nothing").await;
     page.until_contains("#records", "No key starts with this prefix.").await;

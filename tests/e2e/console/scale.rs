@@ -11,7 +11,7 @@ use super::chromium::Page;
 /// `window.hang(nodes)` whose do not answer. `window.damage(nodes, reachable)` says whose disks have damaged
 /// something, and whether those brokers still run. `window.broker(node, facts)` overrides a broker's fields.
 /// `window.replica(partition, node, facts)` says what is different about a replica while the preferred leader
-/// leads. `window.comment()` says nothing, as a gateway does when nothing changes. `window.streams` counts
+/// leads. `window.comment()` says nothing, as a gateway does after each second. `window.streams` counts
 /// the open streams.
 pub const LARGE: &str = r#"(() => {
     const partition = (id, leader, term) => ({
@@ -21,7 +21,7 @@ pub const LARGE: &str = r#"(() => {
             nodeId, role: nodeId === leader ? "leader" : "follower", health: "healthy", priority: 3 - j, lagEntries: 0, lagBytes: 0 })),
     });
     const partitions = Array.from({ length: 1000 }, (_, i) => partition(i + 1, i % 5, 1));
-    const brokers = [0, 1, 2, 3, 4].map((nodeId) => ({ nodeId, host: "b", port: 1, version: "1", uuid: "u", reachable: true, drained: false,
+    const brokers = [0, 1, 2, 3, 4].map((nodeId) => ({ nodeId, host: "b", port: 1, version: "1", uuid: "u", state: "up", reachable: true, drained: false,
         stopping: false, leaders: 200, primaries: 200, replicas: 600, records: 1, replicatedBytesTotal: 0, diskFreeBytes: 1, diskSizeBytes: 2, diskFull: false, diskHangs: false, stateDamaged: false, certificateExpiresAt: null }));
     const health = { state: "healthy", healthy: true, balanced: true, policy: "primary", problems: [], warnings: [] };
     const snapshot = { health, clusterSize: 5, partitionsCount: 1000, replicationFactor: 3, priorityElection: true, gatewayVersion: "1", systemLeader: 0, brokers, partitions };
@@ -32,7 +32,9 @@ pub const LARGE: &str = r#"(() => {
         const body = new ReadableStream({
             start(stream) {
                 window.streams = (window.streams ?? 0) + 1;
+                const alive = setInterval(() => comment(), 1000);
                 options.signal.addEventListener("abort", () => {
+                    clearInterval(alive);
                     window.streams -= 1;
                     stream.error(options.signal.reason);
                 });
@@ -73,6 +75,7 @@ async fn a_thousand_partitions_are_paged_and_redraw_only_what_changed() {
     assert_accessible(&page, "a thousand partitions").await;
     page.click("#next").await;
     until_listed(&page, 25, &[25, 26]).await;
+    assert_eq!(page.value("scrollY").await, 0);
     page.until_contains(".pager", "Page 2 of 40").await;
     page.choose("#sort", "records").await;
     until_listed(&page, 25, &[1000, 999]).await;

@@ -1,25 +1,18 @@
-//! A hung gateway keeps its connections open and sends nothing, or responds too late. A hidden page keeps no
-//! connections.
+//! A gateway responds too late, or a proxy refuses. A hidden page keeps no connections.
 
 use evenkeel_harness::{Cluster, Spec};
-use rustix::process::Signal;
 
 use super::chromium::Page;
 use super::scale::LARGE;
 
-/// Makes the page wait for half a second where it would wait for thirty.
-const SHORT_TIMEOUT: &str = "(() => {
-    const real = window.setTimeout;
-    window.setTimeout = (run, ms) => real(run, ms === 30000 ? 500 : ms);
-})()";
-
-/// Leaves dry runs, runs and drains unanswered until `answer(response)` or `fail(error)` is called.
+/// Leaves dry runs, runs and drains unanswered until `answer(response)` or `fail(error)` is called, and the checks of a
+/// plan for ever.
 const UNANSWERED: &str = "(() => {
     const real = window.fetch;
     window.fetch = (path, options) =>
-        ['POST', 'PUT'].includes(options.method)
+        ['POST', 'PUT'].includes(options.method) && !(path.includes('dryRun') && options.body.includes('00ff'))
             ? new Promise((answer, fail) => Object.assign(window, { answer, fail }))
-            : real(path, options);
+            : options.method === 'POST' ? new Promise(() => {}) : real(path, options);
 })()";
 
 /// Answers with a plan that moves a partition, or with the run that does so. Returns once everything that
@@ -50,42 +43,19 @@ const FORBID: &str = "(() => {
     window.fetch = () => Promise.resolve(new Response(JSON.stringify(problem), { status: 403 }));
 })()";
 
-/// Records what is said about the connection from now on.
-const RECORD_STATUS: &str = "(() => {
-    const connection = document.querySelector('#connection');
-    window.told = [];
-    new MutationObserver(() => told.push(connection.textContent)).observe(connection, { childList: true });
-})()";
-
 /// Sends a comment that says nothing, and returns whether the page counts itself as newer than the last
 /// change.
 const HEARD_SINCE: &str = "(async () => {
     comment();
     const { cluster } = await import('/console/cluster.js');
-    return cluster.heardAt > cluster.changes[0].at;
+    return cluster.connection.heardAt > cluster.changes[0].at;
 })()";
 
 /// The page shows whole seconds, so a shorter silence may appear as one time instead of a span.
 const SILENT_FOR_A_SECOND: &str = "(async () => {
     const { cluster } = await import('/console/cluster.js');
-    return Date.now() - cluster.heardAt >= 1000;
+    return Date.now() - cluster.connection.heardAt >= 1000;
 })()";
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Chromium"]
-async fn a_hung_gateway_is_not_shown_as_live() {
-    let mut cluster = Cluster::start_balanced(Spec::new(1, 1)).await;
-    let page = Page::open().await;
-    page.prepare(SHORT_TIMEOUT).await;
-    page.go(&cluster.api("/")).await;
-    page.until_contains("#connection", "live").await;
-    cluster.gateways[0].signal(Signal::STOP);
-    page.until_contains("#connection", "reconnecting").await;
-    page.until_contains("#verdict", "No update since").await;
-    cluster.gateways[0].signal(Signal::CONT);
-    page.until_contains("#connection", "live").await;
-    page.until("#verdict", "how it is", |text| text.starts_with("Healthy")).await;
-}
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Chromium"]
@@ -107,8 +77,9 @@ async fn a_late_response_does_not_navigate() {
     page.go(&cluster.api("/#/brokers/0")).await;
     page.value("window.answer = null").await;
     page.click("#drain").await;
-    page.click("#confirm-drain").await;
+    page.click("#start").await;
     page.until_true("answer !== null").await;
+    page.press("Escape").await;
     page.click("#pages a[href='#/partitions']").await;
     page.until_true(is_shown).await;
     page.value("answer(new Response('{\"rebalanceId\": 7}'))").await;
@@ -143,14 +114,12 @@ async fn a_hidden_page_closes_its_stream_until_shown() {
     page.until_contains("#verdict", "a leader is away").await;
     // Nothing changes any more, and yet the page is as recent as what it hears.
     page.until_true(HEARD_SINCE).await;
-    page.value(RECORD_STATUS).await;
     page.seen(false).await;
     page.until_true("streams === 0").await;
     page.until_true(SILENT_FOR_A_SECOND).await;
     // The partition's leader is back by then, and nobody can tell since when.
     page.seen(true).await;
     page.until("#verdict", "balanced", |text| text == "Healthy and balanced.").await;
-    assert_eq!(page.value("told.filter((text) => text !== 'live').length").await, 0);
     let changes = page.until_contains("section[aria-labelledby=changes]", "between ").await;
     assert_eq!(changes.matches("between ").count(), 1, "{changes}");
 

@@ -80,6 +80,10 @@ static FILES: &[File] = files! {
     "forecast.js": SCRIPT,
     "partition_list.js": SCRIPT,
     "records.js": SCRIPT,
+    "action.js": SCRIPT,
+    "age.js": SCRIPT,
+    "remedies.js": SCRIPT,
+    "traffic.js": SCRIPT,
 };
 
 pub(super) fn operations() -> Vec<Operation> {

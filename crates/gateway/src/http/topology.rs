@@ -37,8 +37,8 @@ use crate::verdict::Verdicts;
 
 /// The shortest time between two events of a stream.
 const EVENT_INTERVAL: Duration = Duration::from_millis(250);
-/// Keeps proxies from closing the stream of an idle cluster.
-const KEEP_ALIVE: Duration = Duration::from_secs(10);
+/// Lets the console tell an idle cluster from a gateway that hangs, and keeps proxies from closing the stream.
+const KEEP_ALIVE: Duration = Duration::from_secs(1);
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
