@@ -3,7 +3,7 @@ use std::path::PathBuf;
 
 use prost::Message;
 
-const FILES: [&str; 16] = [
+const FILES: [&str; 17] = [
     "evenkeel/v1/records.proto",
     "evenkeel/v1/cluster.proto",
     "evenkeel/v1/pools.proto",
@@ -19,6 +19,7 @@ const FILES: [&str; 16] = [
     "evenkeel/internal/v1/integrity.proto",
     "evenkeel/internal/v1/membership.proto",
     "evenkeel/internal/v1/split.proto",
+    "evenkeel/internal/v1/traffic.proto",
     "gateway_protocol/gateway.proto",
 ];
 

@@ -31,6 +31,7 @@ pub mod rebalance;
 pub mod records;
 pub mod restart_risk;
 pub mod topology;
+pub mod traffic;
 pub mod verify;
 pub mod zeebe_cluster;
 

@@ -51,7 +51,7 @@ pub(crate) async fn poll_leaders(cluster: &dyn Cluster, poll: Poll) -> LeaderRep
         let is_overdue = poll == Poll::AllBrokers && cluster.status_age(node) >= OVERDUE_AFTER;
         let limit = if is_overdue { OVERDUE_RESPONSE_TIMEOUT } else { RESPONSE_TIMEOUT };
         // The response begins before the broker probes.
-        let request = WatchStatusRequest { probe_ms, partial: false };
+        let request = WatchStatusRequest { probe_ms, ..Default::default() };
         let Ok(Ok(statuses)) = timeout(limit, cluster.watch_status(node, request)).await else { return };
         reports.lock().responded(node);
         let mut statuses = statuses.take(STATUSES_PER_POLL);

@@ -2,6 +2,7 @@
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::middleware::{from_fn_with_state, map_response};
@@ -20,15 +21,16 @@ use tonic_health::server::HealthReporter;
 
 use crate::control_plane::ControlPlane;
 use crate::credentials::{Exchange, own_address};
-use crate::grpc_server;
 use crate::health::report_health;
 use crate::http::{HttpState, api_routes, count_request, http_need, monitoring_routes, reserve};
 use crate::limit::HTTP_CONNECTIONS;
 use crate::memory::Memory;
 use crate::metric_definitions::{self, RecorderError, install_recorder, run_upkeep};
 use crate::options::{Options, OptionsError, bound};
+use crate::request_counts::Counter;
 use crate::topology::service::HttpPorts;
 use crate::wiring::Wired;
+use crate::{grpc_server, traffic_reports};
 
 /// How long requests in flight may take once the gateway has been asked to stop.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -248,6 +250,7 @@ impl Gateway {
         wired.background.spawn_on(reporter, &control);
         wired.background.spawn_on(security.clone().watch_files(), &control);
         wired.background.spawn_on(run_upkeep(prometheus), &control);
+        wired.background.spawn_on(traffic_reports::publish(Arc::clone(&wired.router)), &control);
         let exchange = Exchange {
             security: security.clone(),
             authentication: wired.records.authentication.clone(),
@@ -274,6 +277,7 @@ impl Gateway {
             wired.grpc_connections.clone(),
             security.clone(),
             wired.router.isolation.clone(),
+            Arc::clone(&wired.router.traffic),
             stopping.clone(),
         );
         let closing = stopping.child_token();
@@ -339,11 +343,15 @@ fn serve_api(
     let beyond = routes.clone().layer(from_fn_with_state(budget.clone(), reserve::refuse_applications));
     let beyond = checked(beyond, BODY_BYTES_MAX).layer(map_response(reserve::close));
     let within = checked(routes, state.router.memory.bodies);
+    let counter = Counter { traffic: Arc::clone(&state.router.traffic), guard: security.guard() };
     let responder = move || {
         let permit = budget.try_acquire(1);
         let within = within.clone();
         let beyond = beyond.clone();
-        move |request| count_request(if permit.is_some() { within.clone() } else { beyond.clone() }, request)
+        let counter = counter.clone();
+        move |request| {
+            count_request(&counter, if permit.is_some() { within.clone() } else { beyond.clone() }, request)
+        }
     };
     serve_checked(connections, security.http(), responder, IDLE_LINGER, closing.cancelled_owned())
 }

@@ -42,8 +42,9 @@ use crate::memory::{STREAM_WINDOW_BYTES, WRITE_STREAMS_MAX};
 use crate::reconnects::Reconnects;
 use crate::records::service::RecordsService;
 use crate::refusals::Refusal;
-use crate::request_counts::Count;
+use crate::request_counts::Counter;
 use crate::topology::service::{HttpPorts, TopologyService};
+use crate::traffic::Meter;
 use crate::wiring::Wired;
 use crate::{access, grpc_errors, reflection};
 
@@ -149,6 +150,7 @@ pub(crate) async fn serve<IO>(
     budget: Budget,
     security: Security,
     isolation: Isolation,
+    traffic: Arc<Meter>,
     stopping: CancellationToken,
 ) -> Result<(), tonic::transport::Error>
 where
@@ -166,6 +168,7 @@ where
         .http2_max_pending_accept_reset_streams(Some(RESET_STREAMS_MAX));
     let (reconnects, mut servers) = (Reconnects::new(isolation), JoinSet::new());
     let turns = Turns::new();
+    let counter = Counter { traffic, guard: security.guard() };
     // tonic sends GOAWAY only to all connections of a server at once, so each connection gets its own.
     while let Some(accepted) = connections.next().await {
         while let Some(ended) = servers.try_join_next() {
@@ -179,9 +182,10 @@ where
         let (caller, mut routes) = (Arc::clone(&peer), routes.clone());
         let permit = budget.try_acquire(1);
         let (is_reserve, budget, refused) = (permit.is_none(), budget.clone(), over.clone());
+        let counter = counter.clone();
         let service = service_fn(move |mut request: http::Request<Body>| {
             let arrived = turn.begin_call();
-            let count = Count::of_grpc(&request, arrived.0);
+            let count = counter.begin_grpc(&request, arrived.0);
             request.extensions_mut().insert(arrived);
             request.extensions_mut().insert(Arc::clone(&turn));
             let call = caller.begin_call(request.headers());

@@ -89,6 +89,7 @@ impl InProcess {
             wired.grpc_connections.clone(),
             security,
             wired.router.isolation.clone(),
+            Arc::clone(&wired.router.traffic),
             stopping.clone(),
         ));
         shutdown.await;

@@ -9,13 +9,13 @@
 //! | --- | --- |
 //! | `in_process`, `gateway`, `grpc_server`, `wiring` | Listeners, start and stop |
 //! | `http`, `controller_adapter`, `verify` | The HTTP API, and the controller's access to the cluster |
-//! | `credentials` | Exchanges revoked tokens with the brokers |
+//! | `credentials`, `traffic_reports` | Exchange revoked tokens, and counts of callers and keys, through the brokers |
 //! | `activity` | The last hour, for the console |
 //! | `backups`, `pools`, `records`, `topology` | The gRPC services, routing and replay |
 //! | `restore_gate` | Refuses applications while records await a restore |
 //! | `links` | Connections and streams to brokers |
 //! | `reconnects`, `isolation`, `stale_readers` | Send clients away while the gateway is cut off |
-//! | `request_counts` | Counts each request once |
+//! | `request_counts`, `traffic` | Count each request once, and find the busiest callers and keys |
 //! | `admission` | Budgets and request limits |
 //! | `options`, `memory`, `refusals`, `limit` | Settings, the sizes of the budgets, errors, and the table of limits |
 
@@ -60,6 +60,8 @@ mod revocation;
 mod rights;
 mod stale_readers;
 mod topology;
+mod traffic;
+mod traffic_reports;
 mod verdict;
 mod verify;
 mod wiring;

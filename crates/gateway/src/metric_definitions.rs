@@ -286,7 +286,9 @@ impl MethodMetrics {
         let create = || counter!(REQUESTS, "method" => self.method, "status" => code_name(code));
         self.by_code[code as usize].get_or_init(create).increment(1);
         self.failed[code as usize].iter().for_each(|failed| failed.increment(1));
-        if self.method != OTHER_METHOD && !matches!(code, Code::Ok | Code::NotFound | Code::FailedPrecondition) {
+        if self.method != OTHER_METHOD
+            && !matches!(code, Code::Ok | Code::NotFound | Code::FailedPrecondition)
+        {
             FAILURES.fetch_add(1, Ordering::Relaxed);
         }
     }

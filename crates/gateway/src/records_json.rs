@@ -37,7 +37,8 @@ pub(crate) fn revision_text(revision: Option<v1::Revision>) -> Option<String> {
     revision.map(|revision| Revision::from(revision).to_string())
 }
 
-fn text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
+/// One of the two is set.
+pub(crate) fn text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
     match std::str::from_utf8(bytes) {
         Ok(text) => (Some(text.to_owned()), None),
         Err(_) => (None, Some(STANDARD.encode(bytes))),

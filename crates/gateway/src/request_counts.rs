@@ -4,10 +4,12 @@
 //! abandoned if there was no response. A watch is counted when it ends, and closing it is no failure. Its latency is
 //! the time that it took to open. A request stream counts each of its requests by itself.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use evenkeel_protocol::OPTIONAL_STREAM;
+use evenkeel_transport::{Caller, Connection, Guard};
 use http::{HeaderMap, Request, Response};
 use http_body_util::BodyExt;
 use hyper::body::Body;
@@ -18,12 +20,52 @@ use crate::access::REQUEST_STREAM;
 use crate::admission::deadlines::{grpc_timeout, less_margin};
 use crate::metric_definitions::{MethodMetrics, OTHER_METHOD};
 use crate::progress;
+use crate::traffic::{ANONYMOUS, Counts, Meter};
 
 /// tonic's error for a request that is cancelled before its message is complete. Nobody receives it.
 const CANCELLED_IN_BODY: &str = "Missing%20request%20message.";
 
+/// Begins the counts of a port's requests.
+#[derive(Clone)]
+pub(crate) struct Counter {
+    pub(crate) traffic: Arc<Meter>,
+    /// Names the caller, also of a request that is refused before or by the guard.
+    pub(crate) guard: Option<Arc<Guard>>,
+}
+
+impl Counter {
+    pub(crate) fn begin<B>(&self, request: &Request<B>, method: &str, arrived: Instant) -> Count {
+        let connection = || request.extensions().get::<Arc<Connection>>().map(Arc::as_ref);
+        Count {
+            traffic: Arc::clone(&self.traffic),
+            caller: self.guard.as_ref().and_then(|guard| guard.identify(request.headers(), connection())),
+            method: MethodMetrics::of(method),
+            arrived,
+            timeout: None,
+            response: None,
+            is_counted: |_| true,
+            ends_unseen: false,
+        }
+    }
+
+    pub(crate) fn begin_grpc<B>(&self, request: &Request<B>, arrived: Instant) -> Count {
+        let mut count = self.begin(request, grpc_method(request.uri().path()), arrived);
+        count.timeout = grpc_timeout(request.headers()).map(less_margin);
+        if request.uri().path() == REQUEST_STREAM {
+            // A client that loses an optional stream sends its requests as calls, so no caller sees a failure.
+            let is_optional = request.headers().contains_key(OPTIONAL_STREAM);
+            count.is_counted = if is_optional { |_| false } else { |code| code != Code::Ok };
+            // A client that asks for progress sends the requests of a broken stream on the next one.
+            count.ends_unseen = progress::is_asked_for(request.headers());
+        }
+        count
+    }
+}
+
 /// One request.
 pub(crate) struct Count {
+    traffic: Arc<Meter>,
+    caller: Option<Arc<Caller>>,
     method: &'static MethodMetrics,
     arrived: Instant,
     /// A caller that leaves after this long has reached its deadline. Before that, it has cancelled.
@@ -36,30 +78,6 @@ pub(crate) struct Count {
 }
 
 impl Count {
-    pub(crate) fn new(method: &str, arrived: Instant) -> Self {
-        Self {
-            method: MethodMetrics::of(method),
-            arrived,
-            timeout: None,
-            response: None,
-            is_counted: |_| true,
-            ends_unseen: false,
-        }
-    }
-
-    pub(crate) fn of_grpc<B>(request: &Request<B>, arrived: Instant) -> Self {
-        let mut count = Self::new(grpc_method(request.uri().path()), arrived);
-        count.timeout = grpc_timeout(request.headers()).map(less_margin);
-        if request.uri().path() == REQUEST_STREAM {
-            // A client that loses an optional stream sends its requests as calls, so no caller sees a failure.
-            let is_optional = request.headers().contains_key(OPTIONAL_STREAM);
-            count.is_counted = if is_optional { |_| false } else { |code| code != Code::Ok };
-            // A client that asks for progress sends the requests of a broken stream on the next one.
-            count.ends_unseen = progress::is_asked_for(request.headers());
-        }
-        count
-    }
-
     /// Notes the status of the response. The end of a stream may replace it.
     pub(crate) fn respond(&mut self, code: Code) {
         self.response = Some((code, self.response.map_or_else(|| self.arrived.elapsed(), |(_, took)| took)));
@@ -100,6 +118,9 @@ impl Drop for Count {
         });
         if (self.is_counted)(code) {
             self.method.record(code, took);
+            let mut counts = Counts::default();
+            counts.add_request(code);
+            self.traffic.count_caller(self.caller.as_ref().map_or(ANONYMOUS, |caller| &caller.name), counts);
         }
     }
 }

@@ -13,6 +13,7 @@ use tonic::Extensions;
 use crate::links::limiter::Origin;
 use crate::refusals::Refusal;
 use crate::revocation::Revocation;
+use crate::traffic::ANONYMOUS;
 
 /// How much of a key an error repeats.
 const SHOWN_BYTES_MAX: usize = 100;
@@ -84,6 +85,14 @@ impl Rights {
     #[cfg(test)]
     pub(crate) fn without_authentication() -> Self {
         Self { principal: Principal::AuthenticationOff, connection: None, is_restore: false }
+    }
+
+    /// The name under which the caller is counted.
+    pub(crate) fn name(&self) -> &str {
+        match &self.principal {
+            Principal::AuthenticationOff => ANONYMOUS,
+            Principal::Known { caller, .. } => &caller.name,
+        }
     }
 
     pub(crate) fn origin(&self) -> Origin {

@@ -110,6 +110,7 @@ impl Wired {
         background.spawn(leaderships.clone().follow(topology.clone()));
         let activity = ActivityLog::new(options.rebalance.idle_bytes_per_s.unsigned_abs());
         background.spawn(activity.clone().follow(topology.clone()));
+        background.spawn(Arc::clone(&router.traffic).run());
         let verdicts = Verdicts {
             topology: topology.clone(),
             operations,

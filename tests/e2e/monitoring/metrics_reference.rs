@@ -84,6 +84,11 @@ const LABELS: &[(&str, &str)] = &[
     ("partition partitionGroupName type", "atomix_raft_messages_received_total"),
     ("broker", "evenkeel_broker_drained evenkeel_broker_reachable evenkeel_check_leaders"),
     ("broker partition", "zeebe_gateway_topology_partition_roles"),
+    (
+        "caller",
+        "evenkeel_gateway_caller_bytes_total evenkeel_gateway_caller_refusals_total
+         evenkeel_gateway_caller_requests_total",
+    ),
     ("certificate", "evenkeel_certificate_expiry_timestamp_seconds"),
     ("component version", "evenkeel_build_info"),
     ("follower", "evenkeel_follower_log_reversions_total"),

@@ -170,6 +170,7 @@ impl Broker {
             writer,
             identity: parts.identity.clone(),
             cuts: Default::default(),
+            traffic: Default::default(),
         };
         let raft = RaftService {
             stopwatch: crate::clock::Stopwatch::start(),

@@ -15,6 +15,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::admission::{InFlightLimits, readable, routing_unknown, unknown_partition};
 use super::cuts::Cuts;
+use super::traffic::TrafficReports;
 use super::writes::Writer;
 use super::{gets, lists, watch_stream, watches};
 use crate::change_feed::ChangeFeeds;
@@ -37,6 +38,7 @@ pub struct BrokerService {
     pub writer: Writer,
     pub identity: LocalIdentity,
     pub cuts: Cuts,
+    pub traffic: TrafficReports,
 }
 
 #[tonic::async_trait]
@@ -136,7 +138,7 @@ impl broker_server::Broker for BrokerService {
         &self,
         request: Request<pb::WatchStatusRequest>,
     ) -> Result<Response<Self::WatchStatusStream>, Status> {
-        let pb::WatchStatusRequest { probe_ms, partial } = request.into_inner();
+        let pb::WatchStatusRequest { probe_ms, partial, gateway } = request.into_inner();
         // Gateways route by this status, so publish none before the handshake has confirmed the cluster.
         self.identity.checked().await;
         if probe_ms > 0 {
@@ -148,7 +150,10 @@ impl broker_server::Broker for BrokerService {
             return Ok(Response::new(futures::stream::once(probed).boxed()));
         }
         let statuses = tokio_stream::wrappers::WatchStream::new(self.status.subscribe());
+        let subscription = partial.then(|| self.traffic.subscribe(gateway));
         let updates = statuses.scan(None::<Arc<Published>>, move |before, status| {
+            // It ends with the stream.
+            let _ = &subscription;
             let update = match before {
                 Some(before) if partial => status.since(before),
                 _ => status.whole(),

@@ -10,6 +10,7 @@ use evenkeel_protocol::internal::v1::integrity_server::IntegrityServer;
 use evenkeel_protocol::internal::v1::joining_server::JoiningServer;
 use evenkeel_protocol::internal::v1::membership_server::MembershipServer;
 use evenkeel_protocol::internal::v1::raft_server::RaftServer;
+use evenkeel_protocol::internal::v1::traffic_server::TrafficServer;
 use evenkeel_protocol::{MESSAGE_BYTES_MAX, wire_version};
 use evenkeel_server::http::in_chunks;
 use evenkeel_server::traces::TraceLayer;
@@ -56,7 +57,7 @@ const KEEPALIVE: Duration = Duration::from_secs(5);
 /// Gateways may call these services. Everything else is for brokers only.
 fn need(path: &str) -> Need {
     let service = path.strip_prefix("/evenkeel.internal.v1.").and_then(|call| call.split_once('/'));
-    if matches!(service, Some(("Broker" | "Membership" | "Integrity" | "Credentials", _))) {
+    if matches!(service, Some(("Broker" | "Membership" | "Integrity" | "Credentials" | "Traffic", _))) {
         Need::Nothing
     } else {
         Need::Broker
@@ -143,6 +144,7 @@ where
     let raft = RaftServer::new(raft)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let traffic = TrafficServer::new(broker.traffic.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let broker = BrokerServer::new(broker)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -162,6 +164,7 @@ where
         .add_service(
             relay.before(InterceptedService::new(CredentialsServer::new(credentials), of_cluster.clone())),
         )
+        .add_service(relay.before(InterceptedService::new(traffic, of_cluster.clone())))
         .add_service(relay.before(InterceptedService::new(IntegrityServer::new(integrity), of_cluster)))
         .add_service(InterceptedService::new(handshake, of_any_cluster))
         .add_service(InterceptedService::new(JoiningServer::new(sponsor), of_any_cluster))

@@ -26,6 +26,7 @@ pub mod raft_service;
 pub mod relay;
 pub mod running;
 mod snapshots;
+pub mod traffic;
 mod watch_stream;
 mod watches;
 pub mod writes;

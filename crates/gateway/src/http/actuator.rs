@@ -119,7 +119,8 @@ impl HttpState {
         self.router.usage.export();
         let topology = self.topology.borrow().clone();
         let zeebes = zeebe_balance::render(&topology) + &self.rebalancer.zeebe_metrics();
-        metric_definitions::render(&self.prometheus) + &zeebes
+        let callers = metric_definitions::render_callers(self.router.traffic.totals());
+        metric_definitions::render(&self.prometheus) + &callers + &zeebes
     }
 
     pub(crate) fn readiness(&self) -> Health {

@@ -16,15 +16,16 @@ use tower::ServiceExt;
 use super::counted_as::{CountedAs, code_of};
 use super::event_streams;
 use crate::metric_definitions::OTHER_METHOD;
-use crate::request_counts::Count;
+use crate::request_counts::{Count, Counter};
 
 /// Counts a request to `routes`, which include all checks. It is no middleware, because that would never see a request
 /// whose client has left before the first poll.
 pub(crate) fn count_request(
+    counter: &Counter,
     routes: Router,
     request: Request<Incoming>,
-) -> impl Future<Output = Result<Response, Infallible>> {
-    let count = Count::new(method_of(&request), Instant::now());
+) -> impl Future<Output = Result<Response, Infallible>> + use<> {
+    let count = counter.begin(&request, method_of(&request), Instant::now());
     routes.oneshot(request).map_ok(|response| until_end(count, response))
 }
 

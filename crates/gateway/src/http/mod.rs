@@ -50,6 +50,7 @@ mod rules;
 mod state;
 mod topology;
 pub(crate) mod trace_names;
+mod traffic;
 mod verify;
 mod watches;
 mod zeebe_cluster;

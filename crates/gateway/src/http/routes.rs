@@ -21,7 +21,7 @@ use super::rules::{Action, Rules, first_parameter};
 use super::state::{HttpState, SharedState};
 use super::{
     activity, actuator, audit, brokers, caller, changes, console, esc, event_streams, exporting, health,
-    misplaced, openapi_page, partitions, pools, rebalance, records, restart_risk, topology, verify,
+    misplaced, openapi_page, partitions, pools, rebalance, records, restart_risk, topology, traffic, verify,
     zeebe_cluster,
 };
 
@@ -61,6 +61,7 @@ fn sections() -> Vec<Section> {
                 topology::operations,
                 partitions::operations,
                 activity::operations,
+                traffic::operations,
                 verify::operations,
                 misplaced::operations,
                 audit::operations,

@@ -15,6 +15,7 @@ use evenkeel_protocol::internal::v1::broker_client::BrokerClient;
 use evenkeel_protocol::internal::v1::credentials_client::CredentialsClient;
 use evenkeel_protocol::internal::v1::integrity_client::IntegrityClient;
 use evenkeel_protocol::internal::v1::membership_client::MembershipClient;
+use evenkeel_protocol::internal::v1::traffic_client::TrafficClient;
 use evenkeel_protocol::internal::v1::{
     BrokerGetRequest, BrokerListRequest, Found, GetMapRequest, MergedList, MergedPage, NotLeader, Page,
     Refused, TaggedGet, WatchStatusRequest, Write, broker_get_response, broker_list_response,
@@ -183,6 +184,11 @@ impl BrokerLink {
 
     pub(crate) fn credentials_client(&self) -> CredentialsClient<PrefixedChannel> {
         CredentialsClient::new(self.prefix.on(self.channel.read().clone()))
+    }
+
+    pub(crate) fn traffic_client(&self) -> TrafficClient<PrefixedChannel> {
+        TrafficClient::new(self.prefix.on(self.channel.read().clone()))
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
     pub(crate) fn integrity_client(&self) -> IntegrityClient<PrefixedChannel> {
@@ -355,14 +361,14 @@ impl BrokerLink {
         }
     }
 
-    pub(super) async fn keep_subscribed(self: Arc<Self>, events: mpsc::Sender<Event>) {
+    pub(super) async fn keep_subscribed(self: Arc<Self>, gateway: u64, events: mpsc::Sender<Event>) {
         let (mut failures, mut reported, mut relay) = (0, String::new(), self.relay.subscribe());
         let mut route = Route::default();
         loop {
             let opened = Instant::now();
             relay.mark_unchanged();
             let ended = tokio::select! {
-                ended = self.follow_status(&events, &mut reported, &mut route) => ended,
+                ended = self.follow_status(gateway, &events, &mut reported, &mut route) => ended,
                 _ = relay.changed() => continue,
             };
             let problem = ended.message().to_owned();
@@ -392,11 +398,12 @@ impl BrokerLink {
     /// Forwards statuses until the stream ends, and returns why it did.
     async fn follow_status(
         &self,
+        gateway: u64,
         events: &mpsc::Sender<Event>,
         reported: &mut String,
         route: &mut Route,
     ) -> Status {
-        let request = WatchStatusRequest { partial: true, ..Default::default() };
+        let request = WatchStatusRequest { partial: true, gateway, ..Default::default() };
         // It names no cluster: the topology needs every status to decide which cluster is the right one.
         let mut client = broker_client(self.channel.read().clone(), &AgentPrefix::default());
         let subscribed = timeout(OPEN_TIMEOUT, client.watch_status(request)).await;
@@ -594,12 +601,12 @@ mod tests {
         let contact = Contact { node: NodeId(0), host: "127.0.0.1".into(), port };
         let link = BrokerLink::new(&contact, &AgentPrefix::default(), &dialer).unwrap();
         let (events, _received) = mpsc::channel(1);
-        link.follow_status(&events, &mut String::new(), &mut Default::default()).await;
+        link.follow_status(1, &events, &mut String::new(), &mut Default::default()).await;
         assert_eq!(connections.load(Ordering::Relaxed), 2);
         // A broker that is down is retried on the same channel.
         serving.abort();
         let _ = serving.await;
-        link.follow_status(&events, &mut String::new(), &mut Default::default()).await;
+        link.follow_status(1, &events, &mut String::new(), &mut Default::default()).await;
         assert_eq!(connections.load(Ordering::Relaxed), 2);
     }
 }

@@ -20,6 +20,8 @@ pub(crate) struct BrokerLinks {
     by_node: Arc<RwLock<BTreeMap<NodeId, Open>>>,
     /// Set it to make all calls name the cluster that they are meant for.
     pub(crate) prefix: AgentPrefix,
+    /// The id by which brokers know this gateway while it runs. Never 0.
+    pub(crate) gateway: u64,
     dialer: Dialer,
     events: mpsc::Sender<Event>,
 }
@@ -57,6 +59,7 @@ impl BrokerLinks {
         let links = Self {
             by_node: Arc::default(),
             prefix: AgentPrefix::default(),
+            gateway: rand::random_range(1..=u64::MAX),
             dialer: dialer.clone(),
             events: events.clone(),
         };
@@ -93,7 +96,7 @@ impl BrokerLinks {
     fn open(&self, contact: &Contact) -> Result<Open, OptionsError> {
         let link = Arc::new(BrokerLink::new(contact, &self.prefix, &self.dialer)?);
         let mut status = JoinSet::new();
-        status.spawn(Arc::clone(&link).keep_subscribed(self.events.clone()));
+        status.spawn(Arc::clone(&link).keep_subscribed(self.gateway, self.events.clone()));
         Ok(Open { link, contact: contact.clone(), _status: status, streams: None })
     }
 

@@ -123,6 +123,7 @@ impl RecordsService {
         self.router.require_uuid(deadline).await?;
         let request =
             WriteRequest { operations: vec![Operation::Lock(lock).into()], request_id, fence: None };
+        self.count_bytes(rights, &request);
         match self.apply(rights, request, deadline).await {
             Err(Refusal::PreconditionFailed { .. }) => Ok(None),
             written => written.map(Some),
@@ -150,6 +151,7 @@ impl RecordsService {
         request: Request<ProclaimRequest>,
     ) -> Result<Response<ProclaimResponse>, Status> {
         let deadline = self.deadline(&request);
+        self.count_bytes(rights, request.get_ref());
         let ProclaimRequest { lock, value, request_id } = request.into_inner();
         let lock = lock.unwrap_or_default();
         self.run_unary(rights.connection.as_ref(), async {

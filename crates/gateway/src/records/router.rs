@@ -33,6 +33,7 @@ use crate::options::{Options, bound};
 use crate::outcomes::Outcomes;
 use crate::refusals::Refusal;
 use crate::restore_gate::RestoreGate;
+use crate::traffic::Meter;
 
 /// If a response takes longer than this, the gateway also watches for a change of leader, which a dead broker
 /// never reports.
@@ -54,6 +55,7 @@ pub(crate) struct Router {
     pub(super) leader_changes: watch::Receiver<()>,
     pub(crate) links: BrokerLinks,
     pub(crate) outcomes: Arc<Outcomes>,
+    pub(crate) traffic: Arc<Meter>,
     pub(crate) isolation: Isolation,
     pub(crate) restore_gate: RestoreGate,
     pub(super) lanes: Lanes,
@@ -117,6 +119,7 @@ impl Router {
             isolation: Isolation::new(topology.clone()),
             restore_gate: RestoreGate::new(topology.clone()),
             outcomes: Arc::new(Outcomes::new(topology.clone())),
+            traffic: Arc::new(Meter::new(Instant::now().into_std())),
             leader_changes: super::leader_changes::signal(topology.clone()),
             topology,
             links,

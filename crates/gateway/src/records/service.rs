@@ -177,6 +177,11 @@ impl RecordsService {
         fences::raise(&self.router, fence, partition_ids, keys, deadline).await
     }
 
+    /// Counts a request of a single call, or its response, among its caller's bytes.
+    pub(super) fn count_bytes(&self, rights: &Rights, message: &impl Message) {
+        self.router.traffic.count_bytes(rights.name(), message.encoded_len());
+    }
+
     fn pages_for<'a>(&'a self, rights: &'a Rights) -> Pages<'a> {
         Pages { permits: &self.pages, connection: rights.connection.as_deref() }
     }
@@ -209,6 +214,7 @@ impl RecordsService {
         method: WriteMethod,
         request: Request<WriteRequest>,
     ) -> Result<WriteResponse, Status> {
+        self.count_bytes(rights, request.get_ref());
         if !batch::is_read(&request.get_ref().operations) {
             rights.require(Role::Write)?;
         }
@@ -221,7 +227,9 @@ impl RecordsService {
             }
             self.apply(rights, request, deadline).await
         });
-        Ok(written.await?.into_inner())
+        let written = written.await?.into_inner();
+        self.count_bytes(rights, &written);
+        Ok(written)
     }
 
     pub(super) async fn check_fence(&self, rights: &Rights, fence: Option<&Fence>) -> Result<(), Refusal> {
@@ -266,6 +274,7 @@ impl RecordsService {
             }
             checked => checked?,
         };
+        self.router.traffic.count_keys(partition, &operations);
         if batch::is_read(&operations) {
             let read =
                 Box::pin(batch::read(&self.router, self.pages_for(rights), operations, fence, deadline));
@@ -285,6 +294,7 @@ impl RecordsService {
         rights: &Rights,
         request: Request<GetRequest>,
     ) -> Result<Response<GetResponse>, Status> {
+        self.count_bytes(rights, request.get_ref());
         rights.check(Role::Read, &request.get_ref().key)?;
         let deadline = self.deadline(&request);
         let connection = connection_of(&request);
@@ -294,6 +304,7 @@ impl RecordsService {
             let found = self.find(rights, request, deadline).await?;
             let bytes = found.record.as_ref().map_or(0, |record| record.value.len());
             permit = self.responses.try_acquire(bytes, connection)?;
+            self.count_bytes(rights, &found);
             Ok(found)
         })
         .await
@@ -322,6 +333,7 @@ impl RecordsService {
         rights: &Rights,
         request: Request<ListRequest>,
     ) -> Result<Response<ListResponse>, Status> {
+        self.count_bytes(rights, request.get_ref());
         rights.check(Role::Read, lists::common_prefix(request.get_ref()))?;
         let deadline = self.deadline(&request);
         let connection = connection_of(&request);
@@ -345,7 +357,9 @@ impl RecordsService {
             let scope = only.map_or(Scope::AllPartitions, Scope::Partition);
             let page = self.read_gated(rights, scope, deadline, Box::pin(page)).await?;
             self.note_read(stale, connection.as_ref());
-            permit = self.responses.try_acquire(page.encoded_len(), connection)?;
+            let bytes = page.encoded_len();
+            permit = self.responses.try_acquire(bytes, connection)?;
+            self.router.traffic.count_bytes(rights.name(), bytes);
             Ok(page)
         })
         .await
@@ -447,7 +461,9 @@ impl RecordsService {
                 // A restore that begins ends the watch, which would show a part of the records as all of them.
                 match router.restore_gate.check(rights.origin(), Scope::Changes) {
                     Err(lacks @ Refusal::Lacks(_)) => Err(lacks),
-                    _ => item,
+                    _ => item.inspect(|(changes, _)| {
+                        router.traffic.count_bytes(rights.name(), changes.encoded_len())
+                    }),
                 }
             });
         Ok((partitions, revocation.ending(held).boxed()))

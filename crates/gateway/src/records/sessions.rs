@@ -61,6 +61,7 @@ impl RecordsService {
         action: Action,
         request: Request<SessionRequest>,
     ) -> Result<Response<SessionResponse>, Status> {
+        self.count_bytes(rights, request.get_ref());
         self.check_fence(rights, request.get_ref().fence.as_ref()).await?;
         let deadline = self.deadline(&request);
         let request = request.into_inner();
@@ -79,6 +80,7 @@ impl RecordsService {
                 let (partition, operation) = (partition_of(&held.key), action.on(held));
                 self.limits.check_operation(&operation, format_args!("records[{index}]."))?;
                 rights.check_batch(std::slice::from_ref(&operation))?;
+                self.router.traffic.count_keys(partition, std::slice::from_ref(&operation));
                 by_partition.entry(partition).or_default().push((index, operation));
             }
             let sender = Sender {

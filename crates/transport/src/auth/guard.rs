@@ -129,6 +129,12 @@ impl Guard {
         decided
     }
 
+    /// The sender of a request, whatever its roles. `None` without valid credentials. Counts no refusal.
+    #[must_use]
+    pub fn identify(&self, headers: &HeaderMap, connection: Option<&Connection>) -> Option<Arc<Caller>> {
+        self.caller(Need::Nothing, headers, connection).ok()
+    }
+
     fn caller(
         &self,
         need: Need,

@@ -144,7 +144,7 @@ async fn a_leader_reports_possible_successors_per_partition() {
     // It reaches only one of the first partition's brokers, and all of the second's.
     cluster.cut(|from, to| from == 1 && [2, 3].contains(&to));
     sleep(Duration::from_millis(100)).await;
-    let ask = pb::WatchStatusRequest { probe_ms: 200, partial: false };
+    let ask = pb::WatchStatusRequest { probe_ms: 200, ..Default::default() };
     let mut response = BrokerClient::new(cluster.channel(0)).watch_status(ask).await.unwrap().into_inner();
     let begun = Instant::now();
     let status = response.message().await.unwrap().unwrap();

@@ -38,8 +38,12 @@ impl Router {
         deadline: Instant,
     ) -> Result<(PartitionId, Found), Refusal> {
         self.partitions_count(deadline).await?;
+        let mut must_count = !matches!(origin, Origin::Exempt);
         let (partition, mut found) = loop {
             let partition = self.partition_of(key);
+            if std::mem::take(&mut must_count) {
+                self.traffic.count_key(partition, key);
+            }
             self.restore_gate.admit(origin, Scope::Partition(partition), deadline).await?;
             let found = self.read(partition, stale, true, deadline, |broker, until| {
                 let ask = BrokerGetRequest { partition_id: partition.0, key: key.clone(), stale };

@@ -278,6 +278,7 @@ where
 
     /// The responses that are ready, or else an empty message if a paced stream is due to show progress.
     fn next_message(&mut self, cx: &mut Context<'_>) -> Option<(StreamedResponses, Option<MemoryPermit>)> {
+        self.outbox.count_for(self.rights.name());
         let ready = self.outbox.take();
         let Some(pacing) = &mut self.pacing else { return ready };
         let is_cut_off = || self.service.router.links.lacks_majority();
@@ -310,6 +311,7 @@ impl<S> Drop for RequestStream<S> {
         for (is_get, count) in [false, true].into_iter().zip(left) {
             (0..count).for_each(|_| self.outbox.count_cancelled(is_get, self.inbox.read_at.elapsed()));
         }
+        self.outbox.count_for(self.rights.name());
     }
 }
 

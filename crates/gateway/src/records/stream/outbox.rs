@@ -14,6 +14,7 @@ use crate::admission::limits::empty_batch;
 use crate::metric_definitions::MethodMetrics;
 use crate::records::router::Router;
 use crate::refusals::Refusal;
+use crate::traffic::Counts;
 
 /// Most results in one message.
 const MESSAGE_RESULTS_MAX: usize = 1_024;
@@ -38,12 +39,21 @@ pub(super) struct Outbox {
     /// Those of the reads among `responses`.
     permits: Vec<MemoryPermit>,
     read_bytes: usize,
+    /// What has ended since [`Self::count_for`].
+    counts: Counts,
 }
 
 impl Outbox {
     pub(super) fn new(router: Arc<Router>) -> Self {
         let metrics = ["WriteStream", "Get"].map(MethodMetrics::of);
-        Self { router, metrics, responses: Vec::new(), permits: Vec::new(), read_bytes: 0 }
+        Self {
+            router,
+            metrics,
+            responses: Vec::new(),
+            permits: Vec::new(),
+            read_bytes: 0,
+            counts: Counts::default(),
+        }
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -54,18 +64,21 @@ impl Outbox {
         self.read_bytes >= MESSAGE_BYTES_MAX
     }
 
-    pub(super) fn end(&mut self, Ended { tag, is_get, began, result, .. }: Ended, now: Instant) {
+    pub(super) fn end(&mut self, Ended { tag, is_get, began, claim, result }: Ended, now: Instant) {
         let took = now.saturating_duration_since(began);
+        self.counts.bytes += claim.bytes as u64;
         match result {
             None => self.count_cancelled(is_get, took),
             Some(Err(refusal)) => self.refuse(tag, is_get, took, refusal),
             Some(Ok((response, permit))) => {
                 // The call that follows counts in its place.
                 if !matches!(response, Response::TooLarge(_)) {
-                    self.metrics[usize::from(is_get)].record(Code::Ok, took);
+                    self.record(is_get, Code::Ok, took);
                 }
+                let bytes = response.encoded_len();
+                self.counts.bytes += bytes as u64;
                 if let Some(permit) = permit {
-                    self.read_bytes += response.encoded_len();
+                    self.read_bytes += bytes;
                     self.permits.push(permit);
                 }
                 self.push(tag, response);
@@ -74,13 +87,23 @@ impl Outbox {
     }
 
     pub(super) fn refuse(&mut self, tag: u64, is_get: bool, took: Duration, refusal: Refusal) {
-        self.metrics[usize::from(is_get)].record(refusal.code(), took);
+        self.record(is_get, refusal.code(), took);
         self.router.outcomes.refused(&refusal);
         self.push(tag, Response::Error(refusal.into()));
     }
 
-    pub(super) fn count_cancelled(&self, is_get: bool, took: Duration) {
-        self.metrics[usize::from(is_get)].record(Code::Cancelled, took);
+    pub(super) fn count_cancelled(&mut self, is_get: bool, took: Duration) {
+        self.record(is_get, Code::Cancelled, took);
+    }
+
+    fn record(&mut self, is_get: bool, code: Code, took: Duration) {
+        self.metrics[usize::from(is_get)].record(code, took);
+        self.counts.add_request(code);
+    }
+
+    /// Adds what has ended to the counts of this caller, once for a whole message.
+    pub(super) fn count_for(&mut self, caller: &str) {
+        self.router.traffic.count_caller(caller, std::mem::take(&mut self.counts));
     }
 
     /// No metric counts an empty request, because it is no request of the application.

@@ -17,6 +17,7 @@ const UNIT_BYTES: usize = STREAM_BYTES_MAX / STREAM_WRITES_MAX;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Claim {
     partition: PartitionId,
+    pub(super) bytes: usize,
     pub(super) units: usize,
     /// When the stream read it.
     pub(super) at: Instant,
@@ -24,7 +25,7 @@ pub(super) struct Claim {
 
 impl Claim {
     pub(super) fn new(partition: PartitionId, request_bytes: usize, at: Instant) -> Self {
-        Self { partition, units: request_bytes.div_ceil(UNIT_BYTES).max(1), at }
+        Self { partition, bytes: request_bytes, units: request_bytes.div_ceil(UNIT_BYTES).max(1), at }
     }
 }
 

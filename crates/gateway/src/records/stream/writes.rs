@@ -150,6 +150,7 @@ impl StreamedWrites {
         check_request_id(request_id.as_ref())?;
         rights.require(Role::Write)?;
         rights.check_batch(&operations)?;
+        self.router.traffic.count_keys(partition, &operations);
         let (leader, seen) = topology
             .partition(partition)
             .map_or((None, (None, None)), |view| (Replay::default().target(view), view.seen()));
