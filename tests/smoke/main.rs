@@ -25,5 +25,6 @@ mod rights;
 mod scaling;
 mod settings_reference;
 mod streaming;
+mod traffic;
 mod verify;
 mod watching;

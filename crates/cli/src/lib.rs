@@ -83,7 +83,7 @@ enum Command {
     Brokers(PrintArgs),
     /// Check whether the cluster is healthy; exits 10 if not
     Health(health::HealthArgs),
-    /// Show a live view of brokers, the hottest partitions and request rates
+    /// Show a live view of the busiest brokers, partitions, keys and callers
     Top(top::TopArgs),
     /// List and describe partitions, and transfer a partition's leadership
     #[command(subcommand)]

@@ -17,6 +17,7 @@ use evenkeel_api::rebalance::{
     Cancelled, PartitionBalance, PartitionResult, PartitionState, RebalanceRequest, Run, RunSummary,
 };
 use evenkeel_api::restart_risk::RestartRisk;
+use evenkeel_api::traffic::Traffic;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use http::{Method, StatusCode};
@@ -36,6 +37,7 @@ const SLOW_AFTER: Duration = Duration::from_millis(500);
 const REBALANCE_PATH: &str = "/cluster/v2/rebalance";
 const BROKERS_PATH: &str = "/cluster/v2/brokers";
 pub(super) const PARTITIONS_PATH: &str = "/cluster/v2/partitions";
+const TRAFFIC_PATH: &str = "/cluster/v2/traffic";
 const AUDIT_PATH: &str = "/cluster/v2/audit";
 const OWNERSHIP_PATH: &str = "/ESCManager/internal/ownership";
 
@@ -271,6 +273,11 @@ impl ClusterApi {
     /// Every partition.
     pub async fn partitions(&self) -> Result<Vec<Partition>, Failure> {
         Ok(self.get(PARTITIONS_PATH).await?.read::<PartitionList>()?.partitions)
+    }
+
+    /// The busiest callers and keys.
+    pub async fn traffic(&self) -> Result<Traffic, Failure> {
+        self.get(TRAFFIC_PATH).await?.read()
     }
 
     /// What restarting the broker now would cost, with the original JSON.

@@ -1,6 +1,7 @@
-//! `evenkeel top`: a live view of the brokers, the hottest partitions and a gateway's request rates.
+//! `evenkeel top`: a live view of the brokers, the hottest partitions and keys, the busiest callers and a gateway's request rates.
 
 mod hottest;
+mod traffic;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,6 +15,7 @@ use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::tables::{right_align, table};
 use evenkeel_admin::polling::{EXTRAS_TIMEOUT, parse_interval, with_timeout};
+use evenkeel_api::traffic::Traffic;
 use evenkeel_cluster::health::queries::max_lag;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -37,7 +39,7 @@ pub struct TopArgs {
     /// Show it once, with rates over one interval
     #[arg(long)]
     once: bool,
-    /// How many of the hottest partitions to show, by their load over the last 30 s
+    /// How many partitions, keys and callers to show, by their load over the last 30 s
     #[arg(long, value_name = "COUNT", default_value_t = 5)]
     partitions: usize,
     /// Output format
@@ -67,7 +69,7 @@ struct Scrape {
 
 /// Requests per second by label (from the second scrape on) and requests waiting for a leader; or why they
 /// are unknown.
-type Traffic = Result<(Option<BTreeMap<String, f64>>, f64), String>;
+type Requests = Result<(Option<BTreeMap<String, f64>>, f64), String>;
 
 /// Scrapes the gateway's counters. An error is only a message, since the rest of the frame is still useful.
 async fn scrape(connection: &Connection, http: &Http) -> Result<Scrape, String> {
@@ -113,26 +115,32 @@ async fn frame(
     hottest: usize,
 ) -> Result<Frame, Failure> {
     let api = connection.cluster_api()?;
-    let extras =
-        futures::future::join(scrape(connection, http), with_timeout(EXTRAS_TIMEOUT, api.partitions()));
-    let (view, (now, partitions)) = fetch_view_with(connection, Box::pin(extras)).await?;
+    let extras = futures::future::join3(
+        scrape(connection, http),
+        with_timeout(EXTRAS_TIMEOUT, api.partitions()),
+        with_timeout(EXTRAS_TIMEOUT, api.traffic()),
+    );
+    let (view, (now, partitions, traffic)) = fetch_view_with(connection, Box::pin(extras)).await?;
     let loads = partitions.map(Loads::new).map_err(|failure| format!("{failure}: no load is shown"));
-    let traffic = now.map(|now| {
+    let traffic = traffic.map_err(|failure| format!("{failure}: no keys or callers are shown"));
+    let requests = now.map(|now| {
         let mut before = before.lock();
         let rates = before.as_ref().and_then(|before| rates(before, &now));
         (rates, before.insert(now).parked)
     });
-    let shown = Shown { view, traffic, loads, hottest };
+    let shown = Shown { view, requests, loads, traffic, hottest };
     Ok(Frame { text: to_text(&shown), data: to_json(&shown) })
 }
 
 /// Everything in one frame.
 struct Shown {
     view: ClusterView,
-    traffic: Traffic,
+    requests: Requests,
     /// Or why they are unknown.
     loads: Result<Loads, String>,
-    /// How many partitions to show.
+    /// Or why it is unknown.
+    traffic: Result<Traffic, String>,
+    /// How many partitions, keys and callers to show.
     hottest: usize,
 }
 
@@ -155,7 +163,7 @@ fn state(view: &ClusterView, node: u64) -> &'static str {
     }
 }
 
-fn to_text(Shown { view, traffic, loads, hottest }: &Shown) -> String {
+fn to_text(Shown { view, requests, loads, traffic, hottest }: &Shown) -> String {
     let mut brokers = table(["broker", "state", "leads", "replicas", "max lag bytes", "work/s"]);
     for (node, led) in &view.health.leaders {
         let (replicas, lag) = of_broker(view, *node);
@@ -171,13 +179,15 @@ fn to_text(Shown { view, traffic, loads, hottest }: &Shown) -> String {
     }
     right_align(&mut brokers, &[0, 2, 3, 4, 5]);
     let mut text = format!("{}: {}\n{brokers}", view.health.state.name(), view.health.verdict);
-    if let Some(partitions) =
-        loads.as_ref().map_or_else(|problem| Some(problem.clone()), |loads| loads.to_text(*hottest))
-    {
-        text.push_str(&format!("\n{partitions}"));
+    let parts = [
+        loads.as_ref().map(|loads| loads.to_text(*hottest)),
+        traffic.as_ref().map(|traffic| traffic::to_text(traffic, *hottest)),
+    ];
+    for part in parts.into_iter().filter_map(|part| part.unwrap_or_else(|problem| Some(problem.clone()))) {
+        text.push_str(&format!("\n{part}"));
     }
-    let (rates, parked) = match traffic {
-        Ok(traffic) => traffic,
+    let (rates, parked) = match requests {
+        Ok(requests) => requests,
         Err(problem) => return format!("{text}\n{problem}"),
     };
     let busy: Vec<(&String, &f64)> = rates.iter().flatten().filter(|(_, rate)| **rate > 0.0).collect();
@@ -193,7 +203,7 @@ fn to_text(Shown { view, traffic, loads, hottest }: &Shown) -> String {
     text
 }
 
-fn to_json(Shown { view, traffic, loads, hottest }: &Shown) -> Value {
+fn to_json(Shown { view, requests, loads, traffic, hottest }: &Shown) -> Value {
     let brokers = view.health.leaders.iter().map(|(node, led)| {
         let (replicas, lag) = of_broker(view, *node);
         json!({
@@ -206,9 +216,10 @@ fn to_json(Shown { view, traffic, loads, hottest }: &Shown) -> Value {
         "verdict": view.health.verdict,
         "brokers": brokers.collect::<Vec<_>>(),
         "hottestPartitions": loads.as_ref().ok().map(|loads| loads.to_json(*hottest)),
-        "requestsPerSecond": traffic.as_ref().ok().and_then(|(rates, _)| rates.as_ref()),
-        "parkedRequests": traffic.as_ref().ok().map(|(_, parked)| parked),
-        "problem": traffic.as_ref().err().or(loads.as_ref().err()),
+        "traffic": traffic.as_ref().ok(),
+        "requestsPerSecond": requests.as_ref().ok().and_then(|(rates, _)| rates.as_ref()),
+        "parkedRequests": requests.as_ref().ok().map(|(_, parked)| parked),
+        "problem": requests.as_ref().err().or(loads.as_ref().err()).or(traffic.as_ref().err()),
     })
 }
 
@@ -263,6 +274,7 @@ mod tests {
         assert!(text.ends_with("no rates are shown; see --monitoring"), "{text}");
         assert!(data["requestsPerSecond"].is_null() && data["problem"].is_string(), "{data}");
         assert!(text.contains("no load is shown") && data["hottestPartitions"].is_null(), "{text}");
+        assert!(text.contains("no keys or callers are shown") && data["traffic"].is_null(), "{text}");
     }
 
     #[tokio::test]
