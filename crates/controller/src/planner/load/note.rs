@@ -35,7 +35,7 @@ pub(in crate::planner) fn explain(
     Some(if work(hottest) > share.most() {
         format!(
             "partition {} is too hot for any move to help: it alone has a load of {}, where the mean of brokers is \
-             {mean}; if a few keys cause that, spread their requests over more keys",
+             {mean}; if a few keys cause that, `evenkeel top` names them: spread their requests over more keys",
             hottest.id,
             shown(work(hottest))
         )
