@@ -115,7 +115,10 @@ function offer(caller) {
   const rights = JSON.stringify([mayOperate(), ownPrefixes()]);
   if (offered === rights) return;
   offered = rights;
-  if (page) navigate(false);
+  if (!page) return;
+  // What the caller may ask for has changed too.
+  if (!isLimited && cluster.balance === null) start();
+  navigate(false);
 }
 
 async function begin() {
