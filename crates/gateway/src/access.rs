@@ -237,7 +237,7 @@ mod tests {
             (&put, "/v1/fence", WRITE),
             (&put, "/v1/pools/p/rebalance", OPERATE),
             (&delete, "/v1/pools/members", OPERATE),
-            (&get, "/openapi.json", READ),
+            (&get, "/openapi.json", Need::Nothing),
         ];
         for (method, path, need) in table {
             assert_eq!(role(http_need(method, path)), need, "{method} {path}");

@@ -75,9 +75,13 @@ fn the_document_states_everything_that_release_0_8_0_did() {
     };
     // The role `read` includes `metrics`.
     let needs_less = |fact: &str| generated.contains(&fact.replace("role = \"read\"", "role = \"metrics\""));
+    let needs_nothing = |fact: &str| {
+        let of_roles = [" x-evenkeel-role", " responses 401", " responses 403"];
+        fact.starts_with(" paths /openapi") && of_roles.iter().any(|part| fact.contains(part))
+    };
     let lost: Vec<_> = released
         .difference(&generated)
-        .filter(|fact| !may_change(fact) && !is_never_sent(fact) && !needs_less(fact))
+        .filter(|fact| !may_change(fact) && !is_never_sent(fact) && !needs_less(fact) && !needs_nothing(fact))
         .collect();
     assert!(lost.is_empty(), "{lost:#?}");
 }
@@ -109,6 +113,30 @@ fn every_operation_has_a_unique_id_and_a_success_response() {
         assert!(operation["operationId"].as_str().is_some_and(|id| ids.insert(id)), "{method} {path}");
         let mut statuses = operation["responses"].as_object().unwrap().keys();
         assert!(statuses.any(|status| status.starts_with('2')), "{method} {path}");
+    }
+}
+
+#[test]
+fn the_page_shows_roles_and_every_field() {
+    let document: Value = serde_json::from_str(&DOCUMENT).unwrap();
+    for (path, method, operation) in operations(&document) {
+        let (_, rest) =
+            PAGE.split_once(&format!("<b>{}</b> <code>{path}</code>", method.to_uppercase())).unwrap();
+        let role =
+            operation["x-evenkeel-role"].as_str().map_or("no role".to_owned(), |role| format!("role {role}"));
+        assert!(rest.split_once("</summary>").unwrap().0.contains(&role), "{method} {path}: {role}");
+    }
+    for (name, schema) in document["components"]["schemas"].as_object().unwrap() {
+        let (_, rest) = PAGE.split_once(&format!("<h3 id=\"{name}\">")).unwrap();
+        let shown = rest.split("<h3").next().unwrap();
+        let parts = ["allOf", "oneOf"].iter().filter_map(|kind| schema[kind].as_array()).flatten();
+        for (field, _) in parts.chain([schema]).filter_map(|part| part["properties"].as_object()).flatten() {
+            assert!(shown.contains(&format!("<code>{field}</code>")), "{name}.{field}");
+        }
+    }
+    for link in PAGE.split("href=\"#").skip(1) {
+        let name = link.split('"').next().unwrap();
+        assert!(PAGE.contains(&format!("id=\"{name}\"")), "{name}");
     }
 }
 

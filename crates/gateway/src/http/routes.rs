@@ -95,6 +95,7 @@ fn sections() -> Vec<Section> {
     ]
 }
 
+/// They are the same for every cluster, and a browser cannot send a token with a page's address.
 fn documents() -> Vec<Operation> {
     let page_headers = [
         (header::CONTENT_TYPE, "text/html; charset=utf-8"),
@@ -104,12 +105,12 @@ fn documents() -> Vec<Operation> {
     let document = async || ([(header::CONTENT_TYPE, "application/json")], DOCUMENT.as_str());
     vec![
         get("/openapi.json", document)
-            .under(Rules::UNTRACED)
+            .under(Rules::PUBLIC)
             .named("openapiDocument", "This document")
             .response(200, "OpenAPI 3.1")
             .content("application/json", Content::new(Some(Object::new()))),
         get("/openapi", || async { (page_headers, PAGE.as_str()).into_response() })
-            .under(Rules::UNTRACED)
+            .under(Rules::PUBLIC)
             .named("openapiPage", "This document as a web page")
             .text("text/html", "A self-contained page"),
     ]

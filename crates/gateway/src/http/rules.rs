@@ -27,7 +27,6 @@ impl Rules {
     /// For what reveals nothing about the cluster: probes have no credentials, and the console asks for them.
     pub(super) const PUBLIC: Self = Self { need: Need::Nothing, ..Self::UNTRACED };
     pub(super) const METRICS: Self = Self { need: Need::Role(Role::Metrics), ..Self::UNTRACED };
-    /// For documents.
     pub(super) const UNTRACED: Self = Self { is_traced: false, ..Self::role(Role::Read) };
 
     /// A route that is not audited.
