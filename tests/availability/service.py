@@ -44,8 +44,6 @@ MIXED = Load(
 )
 # A client is at one gateway, so only many clients have shares.
 MANY_READERS = Load(burst=3 * _calls(SHELTERED, "get") + _calls(SHELTERED[:1], "increment"), interval=0.27, clients=3)
-# A client that does not order them only withdraws a cancelled put, which a broker may have already.
-OVERWRITTEN_MAX = 2
 
 
 class Service:
@@ -58,7 +56,6 @@ class Service:
         self.calls = []
         self.is_paused = False
         self.violations = []
-        self.orders_cancelled_puts = False
         self._program = program
         self._cluster = cluster
         self._name = name
@@ -177,7 +174,7 @@ class Service:
             if watch.progress["change"] != changes:
                 violations.append(f"a watch delivered {watch.progress['change']} of {changes} changes {watch.message}")
         overwritten = sum(stored[key] == "abandoned" for key in self._rewritten)
-        if overwritten > (0 if self.orders_cancelled_puts else OVERWRITTEN_MAX):
+        if overwritten:
             violations.append(f"{overwritten} of {len(self._rewritten)} cancelled puts have replaced the next put")
         return Observation(
             calls=[call for call in self.calls if call.start >= since],

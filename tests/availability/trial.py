@@ -88,7 +88,6 @@ class Trial:
             for deadline in DEADLINES:
                 name = f"{self._name}-{number}-{deadline}"
                 self.services[column, deadline] = kind(program, self.cluster, name, deadline, self._load)
-                self.services[column, deadline].orders_cancelled_puts = column == "go"
 
     async def _all_use_streams(self):
         counted = await self._count_markers(self.busy)

@@ -138,8 +138,6 @@ class Proxy:
         self.first_accepted_at = math.inf
         # Responds as a gateway does that is older than the client, and knows none of its methods in `evenkeel.v3`.
         self.is_old = False
-        # Makes a client that can do without the shared stream use single calls.
-        self.refuses_shared_stream = False
         # Limits what the gateway allows a shared stream.
         self.window_max = math.inf
         self.to_keep = None
@@ -318,8 +316,7 @@ class Connection:
             self._proxy.exchanges.append(exchange)
             if exchange.path == SHARED_STREAM:
                 exchange.shared = SharedStream()
-            is_too_new = self._proxy.is_old and exchange.path.startswith("/evenkeel.v3.")
-            if is_too_new or exchange.shared and self._proxy.refuses_shared_stream:
+            if self._proxy.is_old and exchange.path.startswith("/evenkeel.v3."):
                 exchange.is_forwarded = False
                 self._to_client.send(headers_frame(END_STREAM, stream, grpc_status(UNIMPLEMENTED)))
             elif self._proxy.has_no_gateway and not exchange.shared:

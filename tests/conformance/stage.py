@@ -101,13 +101,6 @@ class Stage:
     async def language(self):
         return await self._root.language()
 
-    async def has_paced_client(self):
-        return await self.language() == "go"
-
-    async def require_paced_client(self):
-        if not await self.has_paced_client():
-            raise Unsupported("this client repeats late attempts")
-
     async def proxied_client(self, **options):
         proxy = await self.proxy()
         return await self.client(proxy.address, **options), proxy

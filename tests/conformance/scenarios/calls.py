@@ -160,12 +160,10 @@ async def a_refused_retry_leaves_the_first_attempt_unknown(stage):
 @heavy_scenario
 async def calls_that_wait_hold_up_no_other(stage):
     client, proxy = await stage.proxied_client(stateful=True, **NO_TIMEOUTS)
-    is_paced = await stage.has_paced_client()
-    proxy.refuses_shared_stream = not is_paced
     await client.put(key=stage.name, value="v")
-    # As for a partition without a leader. These are more calls than a window has, or than Java starts at once.
+    # As for a partition without a leader. These are more calls than a window has.
     fault = proxy.inject("leaderless", HOLD)
-    waiting = [client.get(key="leaderless") for _ in range(2_200 if is_paced else 1_100)]
+    waiting = [client.get(key="leaderless") for _ in range(2_200)]
     assert (await client.get(key=stage.name))["value"] == "v"
     fault.end()
     assert await asyncio.gather(*waiting) == [None] * len(waiting)

@@ -34,7 +34,6 @@ async def refusals_for_some_keys_hold_up_no_other(stage, value):
 
 @heavy_scenario
 async def a_backlog_waits_in_the_client_and_is_sent_once(stage):
-    await stage.require_paced_client()
     client, proxy = await stage.proxied_client(stateful=True, **NO_TIMEOUTS)
     proxy.window_max = 10
     await client.put(key=stage.name, value="v")

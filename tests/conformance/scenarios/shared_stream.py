@@ -52,7 +52,6 @@ async def write_and_read(client, key):
 
 @scenario_for(small="v", large="v" * 70_000)
 async def a_lone_caller_takes_the_stream_from_its_first_call(stage, value):
-    await stage.require_paced_client()
     client, proxy = await stage.proxied_client(**NO_TIMEOUTS)
     await client.put(key=stage.name, value=value)
     assert (await client.get(key=stage.name))["value"] == value
@@ -135,7 +134,6 @@ async def a_stream_is_replaced_while_its_callers_go_on(stage):
 @heavy_scenario
 async def the_requests_of_a_silent_stream_move_to_another(stage):
     """As behind a proxy: no attempt times out here, and the stream's connection works."""
-    await stage.require_paced_client()
     async with busy_client(stage) as (client, proxy):
         proxy.silence_shared_streams()
         assert await client.increment(key=stage.name) == 1
@@ -165,7 +163,6 @@ async def a_cancelled_write_on_the_stream_is_not_applied_after_an_outage(stage):
 @scenario_for(one_key=["a"], two_keys=["a", "b"])
 async def an_abandoned_write_does_not_replace_the_next(stage, names):
     """Each put stays on a connection that has stalled, and reaches the gateway after the next write of its key."""
-    await stage.require_paced_client()
     await stage.own_cluster(partitions=1)
     client, proxy = await stage.proxied_client(stateful=True, **NO_TIMEOUTS)
     late = []

@@ -16,9 +16,6 @@ const CANCELLING: usize = 11;
 /// closed during a call.
 const BEYOND_THE_COMMAND_LINE: usize = 61;
 
-/// The scenarios that need a client which sends each request once, as only Go's does.
-pub const PACED: usize = 6;
-
 /// The suite's options for every client but Rust's. The scenarios behind nginx and haproxy mostly test the proxies'
 /// configurations, so only the campaign repeats them for each client. It also puts two gateways behind one address.
 pub fn options_of_a_repeat() -> &'static [&'static str] {
@@ -29,11 +26,11 @@ pub fn options_of_a_repeat() -> &'static [&'static str] {
     }
 }
 
-/// `adapter` is a command. It may report `may_skip` scenarios as unsupported, besides the [`PACED`] ones.
+/// `adapter` is a command. It may report `may_skip` scenarios as unsupported.
 async fn conforms(adapter: &[&OsStr], may_skip: usize, options: &[&str]) {
     let mut suite = Command::new(python_with_client());
     suite.arg("-B").arg(repository("tests/conformance")).args(["--binary", env!("CARGO_BIN_EXE_evenkeel")]);
-    suite.args(options).args(["--may-skip", &(may_skip + PACED).to_string(), "--"]).args(adapter);
+    suite.args(options).args(["--may-skip", &may_skip.to_string(), "--"]).args(adapter);
     // A suite runs many scenarios at once, and their leases need the CPU.
     let _machine = whole_machine().await;
     if let Err(failure) = run(&mut suite) {

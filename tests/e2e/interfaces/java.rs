@@ -4,7 +4,7 @@ use std::process::Command;
 
 use evenkeel_harness::whole_machine;
 
-use super::conformance::{PACED, options_of_a_repeat};
+use super::conformance::options_of_a_repeat;
 use super::python::run;
 use super::python_client::{python_with_client, repository};
 
@@ -27,8 +27,7 @@ async fn the_java_client_conforms() {
     let python = python_with_client();
     // A suite runs many scenarios at once, and their leases need the CPU.
     let _machine = whole_machine().await;
-    let may_skip = format!("--may-skip={PACED}");
-    passes(check("conformance").arg(may_skip).args(options_of_a_repeat()).env("PYTHON", python));
+    passes(check("conformance").args(options_of_a_repeat()).env("PYTHON", python));
 }
 
 #[test]
