@@ -4,15 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use evenkeel_protocol::Backoff;
-use tokio::time::Instant;
 use tonic::Status;
 
 use crate::error::{ClientError, Retry, describe, is_exhausted, is_timeout, retry_advice};
-
-/// When a request that begins to wait in the client `now` is too late to be sent. It keeps the rest for its attempts.
-pub(crate) fn too_late(now: Instant, deadline: Instant) -> Instant {
-    now + deadline.saturating_duration_since(now) / 2
-}
 
 /// The attempts that have failed in a row.
 #[derive(Debug, Default)]

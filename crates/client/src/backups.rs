@@ -28,7 +28,7 @@ impl Client {
     /// the first request. It is not for applications.
     #[doc(hidden)]
     pub fn identify_as_restore(&self) {
-        self.core.is_restore.store(true, std::sync::atomic::Ordering::Relaxed);
+        self.core.credentials.is_restore.store(true, std::sync::atomic::Ordering::Relaxed);
     }
 
     /// One position of each partition, all current at one instant. Under load, writes pause as in a leader transfer.

@@ -7,31 +7,32 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
-use evenkeel_protocol::v1::{RequestId, TopologyRequest, TopologyResponse};
+use evenkeel_protocol::v1::{TopologyRequest, TopologyResponse};
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::{Code, Request, Response, Status};
 
-use crate::attempts::{Attempts, GivenUp, too_late};
+use crate::attempts::{Attempts, GivenUp};
 use crate::connection::Link;
+use crate::credentials::Credentials;
 use crate::error::{
     ClientError, Retry, did_nothing, is_exhausted, is_from_gateway, is_timeout, is_verdict, retry_advice,
 };
-use crate::gateways::{Gateways, Route};
-use crate::lanes::{LANES_MAX, LaneGuard, Lanes};
+use crate::gateways::{Gateways, Pending, Route};
 use crate::options::Options;
 use crate::releases::Releases;
-use crate::rpc::{AfterTimeout, AttemptContext, cluster, new_request};
-use crate::shared_stream::REQUEST_BYTES_MAX;
+use crate::request_ids::RequestIds;
+use crate::rpc::{AfterTimeout, cluster, new_request};
+use crate::shared_stream::{Lanes, SMALL_BYTES_MAX};
 
 /// With less time than this left, a call makes no further attempt.
 const ATTEMPT_MIN: Duration = Duration::from_millis(1);
-/// The calls that may use the shared stream. What leases and pools need must not wait behind them.
-const SHARED_CALLS: [&str; 5] = ["get", "put", "delete", "batch", "write"];
+/// A timeout below this says nothing about the connection, unless it is the whole attempt timeout.
+const TELLING_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// Lowest throughput expected of the path to a gateway, 4 Mbit/s: a large request that takes longer is
 /// considered lost. Two that share a line of 10 Mbit/s get through, and requests of less than 1 MiB are given
 /// up no later because of this.
@@ -48,9 +49,12 @@ pub(crate) struct Core {
     pub(crate) gateways: Arc<Gateways>,
     pub(crate) retries: Arc<AtomicU64>,
     pub(crate) is_backup: Arc<AtomicBool>,
-    pub(crate) is_restore: Arc<AtomicBool>,
+    pub(crate) credentials: Credentials,
     pub(crate) lanes: Arc<Lanes>,
-    /// Calls begin as if attempts had timed out for this long: they wait as long, and do not probe the gateway.
+    pub(crate) request_ids: RequestIds,
+    /// One for each write that may be in flight, if the options limit them.
+    pub(crate) write_permits: Option<Arc<Semaphore>>,
+    /// Single calls begin as if attempts had timed out for this long: they wait as long, even if the gateway seems silent.
     pub(crate) expected_silence: Duration,
     /// When a gateway last refused an attempt at one of its limits, and its message.
     pub(crate) last_limit: Arc<Mutex<Option<(Instant, String)>>>,
@@ -62,15 +66,21 @@ pub(crate) struct Core {
 impl Core {
     pub(crate) fn new(options: Options) -> Result<Self, ClientError> {
         let (tls, token) = (options.tls.as_ref(), options.token.clone());
-        let gateways = Gateways::new(&options.gateways, options.connections_per_gateway, tls, token)?;
-        let lanes = Lanes::new(options.concurrent_writes_max.clamp(1, LANES_MAX));
+        let gateways =
+            Arc::new(Gateways::new(&options.gateways, options.connections_per_gateway, tls, token)?);
+        let credentials = Credentials { token: options.token.clone(), is_restore: Arc::default() };
+        let lanes = Arc::new(Lanes::new(&gateways, &credentials, options.attempt_timeout));
+        let writes_max =
+            Some(options.concurrent_writes_max.max(1)).filter(|max| *max <= Semaphore::MAX_PERMITS);
         Ok(Self {
             options,
-            gateways: Arc::new(gateways),
+            gateways,
             retries: Arc::default(),
             is_backup: Arc::default(),
-            is_restore: Arc::default(),
+            credentials,
             lanes,
+            request_ids: RequestIds::default(),
+            write_permits: writes_max.map(|max| Arc::new(Semaphore::new(max))),
             expected_silence: Duration::ZERO,
             last_limit: Arc::default(),
             cleanups: watch::Sender::new(()),
@@ -119,7 +129,7 @@ impl Core {
         }
     }
 
-    /// Sends `message` until it is answered. Messages are cheap to clone: their payload is shared bytes.
+    /// Sends `message` as a single call until it is answered. Messages are cheap to clone: their payload is shared bytes.
     pub(crate) async fn call<M, T, F>(
         &self,
         call: &'static str,
@@ -133,40 +143,9 @@ impl Core {
         self.call_until(&mut self.gateways.first(), self.deadline(), 0, call, message, send).await
     }
 
-    /// Sends a write with a request id of its own. Waiting for a free id counts towards the deadline: there
-    /// are never more writes in flight than ids.
-    pub(crate) async fn write<M, T, F>(
-        &self,
-        call: &'static str,
-        message: impl FnOnce(RequestId) -> M,
-        send: impl Fn(Link, Request<M>) -> F,
-    ) -> Result<T, ClientError>
-    where
-        M: Clone + Message,
-        F: Future<Output = Result<Response<T>, Status>>,
-    {
-        let deadline = self.deadline();
-        let lane = self.lane(call, deadline).await?;
-        let route = &mut self.gateways.first();
-        self.call_until(route, deadline, 0, call, message(lane.request_id()), send).await
-    }
-
     /// The deadline of a call that begins now.
     pub(crate) fn deadline(&self) -> Instant {
         Instant::now() + self.options.call_timeout
-    }
-
-    /// Waits for a free request id. Under lasting overload every write waits as long as it may, so it keeps some time
-    /// for its attempt. Otherwise all would be sent too late, and end with an unknown outcome.
-    pub(crate) async fn lane(&self, call: &'static str, deadline: Instant) -> Result<LaneGuard, ClientError> {
-        timeout_at(too_late(Instant::now(), deadline), self.lanes.take()).await.map_err(|_| {
-            let why = format!(
-                "{} other writes of this client were in flight, the limit; write less at once or raise \
-                 concurrent_writes_max",
-                self.options.concurrent_writes_max
-            );
-            ClientError::never_sent(call, self.options.call_timeout, &why)
-        })
     }
 
     /// `route` says where to begin, and afterwards where the response came from. `response_bytes` is how
@@ -184,91 +163,14 @@ impl Core {
         M: Clone + Message,
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let attempt_timeout = self.options.attempt_timeout;
-        let request_bytes = message.encoded_len();
-        let mut attempts = Attempts::among(self.gateways.count());
-        let mut in_doubt = false;
-        attempts.silence = self.expected_silence;
-        let mut cause = None;
-        let first = *route;
+        let mut call = Call::new(self, call, route, deadline, message.encoded_len(), response_bytes);
         loop {
-            let sent = Instant::now();
-            let timeout = timeout_of_attempt(
-                attempt_timeout,
-                request_bytes + response_bytes,
-                attempts.silence,
-                deadline.saturating_duration_since(sent),
-            );
-            let mut request = self.request(message.clone(), timeout);
-            // A call belongs to the caller's trace, and a backup's to its reserve. A shared stream belongs to neither.
-            let may_share = SHARED_CALLS.contains(&call)
-                && self.options.share_streams
-                && self.options.traceparent.is_none()
-                && !self.is_backup.load(Relaxed);
-            let pending = self.gateways.pending(*route);
-            let sharing_with = may_share.then_some(pending.others);
-            request.extensions_mut().insert(AttemptContext { timeout, sharing_with });
-            if attempts.silence > self.expected_silence {
-                request.extensions_mut().insert(AfterTimeout);
-            }
-            let token = request.metadata().get("authorization").cloned();
-            let liveness = &self.gateways.connection(*route).liveness;
-            if request_bytes > REQUEST_BYTES_MAX {
-                // On a slow link, a health check would wait behind it.
-                liveness.heard(sent + transfer_time(request_bytes, timeout * 2));
-            }
-            let result = tokio::select! {
-                biased;
-                result = send(self.gateways.link(*route), request) => result,
-                () = sleep(timeout) => Err(Status::deadline_exceeded(format!("no response within {timeout:?}"))),
-                // Only once, so that a wrong verdict cannot keep a call from succeeding.
-                () = self.gateways.until_silent(*route), if attempts.silence.is_zero() => {
-                    Err(Status::deadline_exceeded("the gateway is silent"))
-                }
+            let mut attempt = call.begin();
+            let next = match call.send_single(&mut attempt, message.clone(), &send).await {
+                Ok(response) => return Ok(call.succeeded(attempt, response)),
+                Err(failure) => call.failed(attempt, failure)?,
             };
-            let status = match result {
-                Ok(response) => {
-                    pending.succeeded(first);
-                    liveness.succeeded_after(sent.elapsed());
-                    return Ok(response.into_inner());
-                }
-                Err(status) => self.explained(*route, status),
-            };
-            if is_from_gateway(&status) {
-                liveness.heard(Instant::now());
-            }
-            // A refusal promises that nothing was done, so it must speak for the earlier attempts too.
-            if self.is_final(&status, token.as_ref()) && (!in_doubt || is_verdict(&status)) {
-                pending.refused();
-                return Err(ClientError::refused(call, &status));
-            }
-            let problem = self.gateways.tls_failure(*route, &status);
-            in_doubt |= problem.is_none() && !did_nothing(&status);
-            let trusts_none = problem.is_some_and(|problem| attempts.distrust(route.gateway, problem));
-            if is_exhausted(&status) {
-                *self.last_limit.lock() = Some((sent, status.message().to_owned()));
-            } else {
-                self.gateways.search(*route);
-            }
-            // A call with little time left says nothing about the connection.
-            if sent.elapsed() >= timeout.max(attempt_timeout) {
-                self.gateways.silent(*route, attempt_timeout);
-            }
-            *route = pending.failed();
-            let wait = attempts.failed(&status, sent.elapsed(), rand::random());
-            // An attempt that the deadline has cut short says less than the one before.
-            if cause.is_none() || !is_timeout(&status) || timeout >= attempt_timeout {
-                cause = Some(status.clone());
-            }
-            if trusts_none && !in_doubt || Instant::now() + wait + ATTEMPT_MIN >= deadline {
-                let tls_failure = attempts.tls_failure();
-                let last = cause.as_ref();
-                let given_up = GivenUp { attempts: attempts.count, in_doubt, tls_failure, last };
-                return Err(given_up.error(call, self.options.call_timeout));
-            }
-            tracing::debug!(call, attempts.count, ?wait, %status, "retrying");
-            self.retries.fetch_add(1, Relaxed);
-            sleep(wait).await;
+            sleep(next.wait).await;
         }
     }
 
@@ -293,14 +195,9 @@ impl Core {
     pub(crate) fn request<M>(&self, message: M, timeout: Duration) -> Request<M> {
         let mut request = new_request(message);
         request.set_timeout(timeout);
-        if let Some(token) = &self.options.token {
-            request.metadata_mut().insert("authorization", token.current_header());
-        }
+        self.credentials.current().present(request.metadata_mut());
         if self.is_backup.load(Relaxed) {
             request.metadata_mut().insert(evenkeel_protocol::BACKUP, 1.into());
-        }
-        if self.is_restore.load(Relaxed) {
-            request.metadata_mut().insert(evenkeel_protocol::RESTORE, 1.into());
         }
         if let Some(traceparent) = &self.options.traceparent {
             request.metadata_mut().insert("traceparent", traceparent.clone());
@@ -309,7 +206,212 @@ impl Core {
     }
 }
 
-/// The timeout of an attempt. Under load responses are late, and a retry adds to the load, so each attempt
+/// One request with all its attempts.
+pub(crate) struct Call<'a> {
+    core: &'a Core,
+    name: &'static str,
+    /// Where the present attempt goes, or the next.
+    pub(crate) route: &'a mut Route,
+    /// The gateway of the first attempt.
+    first: usize,
+    deadline: Instant,
+    request_bytes: usize,
+    response_bytes: usize,
+    attempts: Attempts,
+    /// How often lanes have sent it again within an attempt.
+    resends: u32,
+    /// Whether an attempt that has ended may have been applied.
+    pub(crate) in_doubt: bool,
+    cause: Option<Status>,
+}
+
+pub(crate) struct Attempt<'a> {
+    pub(crate) began: Instant,
+    /// That of a single call. On a stream, an attempt lasts until the call's deadline.
+    timeout: Duration,
+    token: Option<MetadataValue<Ascii>>,
+    pending: Pending<'a>,
+}
+
+/// The result of an attempt that did not succeed.
+pub(crate) struct Failure {
+    pub(crate) status: Status,
+    /// Set if a certificate was rejected, or TLS was missing.
+    pub(crate) tls_problem: Option<String>,
+    /// Whether it is no response to the request. The lane then knows what was sent, and decides about the gateway.
+    pub(crate) is_of_lane: bool,
+}
+
+/// What precedes the next attempt.
+pub(crate) struct Next {
+    pub(crate) wait: Duration,
+    /// Whether the client has left the gateway.
+    pub(crate) has_left: bool,
+}
+
+impl<'a> Call<'a> {
+    pub(crate) fn new(
+        core: &'a Core,
+        name: &'static str,
+        route: &'a mut Route,
+        deadline: Instant,
+        request_bytes: usize,
+        response_bytes: usize,
+    ) -> Self {
+        let mut attempts = Attempts::among(core.gateways.count());
+        attempts.silence = core.expected_silence;
+        Self {
+            core,
+            name,
+            first: route.gateway,
+            route,
+            deadline,
+            request_bytes,
+            response_bytes,
+            attempts,
+            resends: 0,
+            in_doubt: false,
+            cause: None,
+        }
+    }
+
+    pub(crate) fn failures(&self) -> usize {
+        self.attempts.count as usize
+    }
+
+    pub(crate) fn begin(&self) -> Attempt<'a> {
+        let began = Instant::now();
+        let (token, pending) = (self.core.credentials.current().token, self.core.gateways.pending());
+        Attempt { began, timeout: self.timeout_at(began), token, pending }
+    }
+
+    fn timeout_at(&self, now: Instant) -> Duration {
+        let (base, bytes) = (self.core.options.attempt_timeout, self.request_bytes + self.response_bytes);
+        timeout_of_attempt(base, bytes, self.attempts.silence, self.deadline - now)
+    }
+
+    /// Notes how many streams have carried the present attempt, and whether one has ended without its response.
+    pub(crate) fn carried(&mut self, sends: u32, was_lost: bool) {
+        self.in_doubt |= was_lost;
+        if sends > 1 {
+            self.resends += sends - 1;
+            self.core.retries.fetch_add(u64::from(sends - 1), Relaxed);
+        }
+    }
+
+    /// Notes which gateway a lane has chosen for the present attempt.
+    pub(crate) fn went_to(&mut self, gateway: usize) {
+        self.route.gateway = gateway;
+        if self.attempts.count == 0 {
+            self.first = gateway;
+        }
+    }
+
+    /// Makes the attempt as a single call.
+    pub(crate) async fn send_single<M, T, F>(
+        &self,
+        attempt: &mut Attempt<'a>,
+        message: M,
+        send: impl FnOnce(Link, Request<M>) -> F,
+    ) -> Result<T, Failure>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let (core, route) = (self.core, *self.route);
+        // It may have waited on a stream first.
+        let began = Instant::now();
+        let timeout = self.timeout_at(began);
+        (attempt.began, attempt.timeout) = (began, timeout);
+        let mut request = core.request(message, timeout);
+        if self.attempts.silence > core.expected_silence {
+            request.extensions_mut().insert(AfterTimeout);
+        }
+        // Only once, so that a wrong verdict cannot keep a call from succeeding. On a slow link, the stream's checks would
+        // wait behind a large request.
+        let ends_if_silent = self.attempts.silence.is_zero() && self.request_bytes <= SMALL_BYTES_MAX;
+        let watched = ends_if_silent.then(|| {
+            let offset = core.gateways.choice().offset_of(route.gateway);
+            core.lanes.select(route, offset, 0).watch_for_single()
+        });
+        let link = core.gateways.link(route);
+        let responses_before = link.responses();
+        attempt.pending.leaves_if_dropped = Some(route);
+        let result = tokio::select! {
+            biased;
+            result = send(link.clone(), request) => result,
+            () = sleep(timeout) => Err(Status::deadline_exceeded(format!("no response within {timeout:?}"))),
+            () = link.until_silent(), if ends_if_silent => Err(Status::deadline_exceeded("the gateway is silent")),
+        };
+        attempt.pending.leaves_if_dropped = None;
+        let status = match result {
+            Ok(response) => {
+                link.count_response();
+                if let Some(watched) = watched {
+                    watched.succeeded_after(began.elapsed());
+                }
+                return Ok(response.into_inner());
+            }
+            Err(status) => core.explained(route, status),
+        };
+        let is_telling = timeout >= TELLING_TIMEOUT_MIN.min(core.options.attempt_timeout);
+        if is_from_gateway(&status) {
+            link.count_response();
+        } else if is_timeout(&status) && is_telling && link.responses() == responses_before {
+            core.gateways.timed_out(route, &link);
+        }
+        Err(Failure {
+            tls_problem: core.gateways.tls_failure(route, &link, &status),
+            status,
+            is_of_lane: false,
+        })
+    }
+
+    /// Returns `response`.
+    pub(crate) fn succeeded<T>(&self, attempt: Attempt<'a>, response: T) -> T {
+        attempt.pending.succeeded(self.first, self.route.gateway);
+        response
+    }
+
+    /// Returns the call's error, unless there is to be another attempt.
+    pub(crate) fn failed(&mut self, attempt: Attempt<'a>, failure: Failure) -> Result<Next, ClientError> {
+        let (core, name) = (self.core, self.name);
+        let Failure { status, tls_problem, is_of_lane } = failure;
+        // A refusal promises that nothing was done, so it must speak for the earlier attempts too.
+        let is_verdict = !is_of_lane && is_verdict(&status);
+        if core.is_final(&status, attempt.token.as_ref()) && (!self.in_doubt || is_verdict) {
+            return Err(ClientError::refused(name, &status));
+        }
+        self.in_doubt |= !is_of_lane && tls_problem.is_none() && !did_nothing(&status);
+        let trusts_none =
+            tls_problem.is_some_and(|problem| self.attempts.distrust(self.route.gateway, problem));
+        if is_exhausted(&status) {
+            *core.last_limit.lock() = Some((attempt.began, status.message().to_owned()));
+        } else if !is_of_lane {
+            core.gateways.search(*self.route);
+        }
+        let has_left = !is_of_lane && attempt.pending.failed(self.route.gateway);
+        *self.route = core.gateways.next(*self.route);
+        let wait = self.attempts.failed(&status, attempt.began.elapsed(), rand::random());
+        // An attempt that the deadline has cut short says less than the one before.
+        if self.cause.is_none() || !is_timeout(&status) || attempt.timeout >= core.options.attempt_timeout {
+            self.cause = Some(status.clone());
+        }
+        if trusts_none && !self.in_doubt || Instant::now() + wait + ATTEMPT_MIN >= self.deadline {
+            let given_up = GivenUp {
+                attempts: self.attempts.count.saturating_add(self.resends),
+                in_doubt: self.in_doubt,
+                tls_failure: self.attempts.tls_failure(),
+                last: self.cause.as_ref(),
+            };
+            return Err(given_up.error(name, core.options.call_timeout));
+        }
+        tracing::debug!(call = name, attempts = self.attempts.count, ?wait, %status, "retrying");
+        core.retries.fetch_add(1, Relaxed);
+        Ok(Next { wait, has_left })
+    }
+}
+
+/// The timeout of a single call's attempt. Under load responses are late, and a retry adds to the load, so each attempt
 /// gets as long as all earlier ones without a response together. A retry also sends everything again, so no
 /// attempt ends before `bytes` can have arrived.
 fn timeout_of_attempt(base: Duration, bytes: usize, silence: Duration, remaining: Duration) -> Duration {
@@ -367,8 +469,7 @@ mod tests {
                 .await;
             Ok(Response::new(()))
         };
-        let message = |request_id| WriteRequest { operations, request_id: Some(request_id), fence: None };
-        client.core.write("batch", message, send).await.unwrap();
+        client.core.call("batch", WriteRequest { operations, ..Default::default() }, send).await.unwrap();
         assert_eq!(client.retries(), 0);
     }
 
@@ -386,34 +487,5 @@ mod tests {
         let began = Instant::now();
         client.core.call("get", GetRequest::default(), send).await.unwrap();
         assert!(began.elapsed() >= PAUSE);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_queued_write_keeps_time_for_its_attempt() {
-        for (timeout_ms, queued_ms, is_sent) in
-            [(1_000, 400, true), (1_000, 600, false), (15_000, 7_400, true), (15_000, 7_600, false)]
-        {
-            let call_timeout = Duration::from_millis(timeout_ms);
-            let options = Options { concurrent_writes_max: 1, call_timeout, ..Options::new(["127.0.0.1:1"]) };
-            let core = Core::new(options).unwrap();
-            let other = core.lanes.take().await;
-            let (lane, ()) = tokio::join!(core.lane("put", core.deadline()), async {
-                tokio::time::sleep(Duration::from_millis(queued_ms)).await;
-                drop(other);
-            });
-            assert_eq!(lane.is_ok(), is_sent, "after {queued_ms} of {timeout_ms} ms");
-        }
-    }
-
-    #[tokio::test]
-    async fn a_queued_write_times_out_unsent() {
-        let mut options = Options::new(["127.0.0.1:1"]);
-        options.concurrent_writes_max = 1;
-        options.call_timeout = Duration::from_millis(20);
-        let client = Client::new(options).unwrap();
-        let _other = client.core.lanes.take().await;
-        let error = client.put("k", "v", None).await.unwrap_err();
-        assert!(matches!(error, ClientError::DeadlineExceeded { attempts: 0, .. }), "{error}");
-        assert!(!error.outcome_is_unknown());
     }
 }

@@ -70,8 +70,22 @@ impl Choice {
 
     /// The gateway that is tried after this one. It is another, unless there is only one.
     pub(crate) fn next(&self, gateway: usize, now: Duration) -> usize {
-        let successor = self.cycle_from(gateway).nth(1).unwrap_or(gateway);
+        let successor = self.after(gateway, 1);
         Some(self.preferred_from(successor, now)).filter(|next| *next != gateway).unwrap_or(successor)
+    }
+
+    /// The gateway that comes so many after this one in the order, whether or not it is avoided.
+    pub(crate) fn after(&self, gateway: usize, steps: usize) -> usize {
+        self.cycle_from(gateway).nth(steps).unwrap_or(gateway)
+    }
+
+    pub(crate) fn after_current(&self, steps: usize) -> usize {
+        self.after(self.current, steps)
+    }
+
+    /// How many steps this gateway comes after the current one.
+    pub(crate) fn offset_of(&self, gateway: usize) -> usize {
+        self.cycle_from(self.current).take(self.order.len()).position(|other| other == gateway).unwrap_or(0)
     }
 
     fn cycle_from(&self, start: usize) -> impl Iterator<Item = usize> {
@@ -90,12 +104,15 @@ impl Choice {
     }
 
     /// Leaves a gateway unless other calls succeed there. In that case, the attempt's partition is the likely cause.
-    pub(crate) fn attempt_failed(&mut self, gateway: usize, began: Duration, now: Duration) {
+    /// Returns whether it does.
+    pub(crate) fn attempt_failed(&mut self, gateway: usize, began: Duration, now: Duration) -> bool {
         let since = began.min(now.saturating_sub(WORKS_FOR));
-        if self.succeeded_at[gateway].is_none_or(|at| at < since) {
+        let leaves = self.succeeded_at[gateway].is_none_or(|at| at < since);
+        if leaves {
             self.avoid(gateway, now);
             self.switch(gateway, self.next(gateway, now));
         }
+        leaves
     }
 
     /// Follows a call that began at `first`, and had to go on to another gateway.
@@ -128,9 +145,14 @@ impl Choice {
     }
 
     pub(crate) fn choose(&mut self, gateway: usize) {
+        self.adopt(gateway);
+        self.returned_to = Some(gateway);
+    }
+
+    /// Makes a gateway the current one, because it has just responded.
+    pub(crate) fn adopt(&mut self, gateway: usize) {
         self.avoided_until[gateway] = Duration::ZERO;
         self.current = gateway;
-        self.returned_to = Some(gateway);
     }
 }
 
@@ -177,6 +199,15 @@ mod tests {
         choice.attempt_failed(first, NOW, NOW);
         choice.succeeded(first, first, NOW);
         assert_eq!(choice.current(NOW), third);
+    }
+
+    #[test]
+    fn offsets_count_from_the_current_gateway() {
+        let mut choice = Choice::among(3);
+        let [first, second, third] = choice.order[..].try_into().unwrap();
+        choice.adopt(second);
+        assert_eq!([0, 1, 2].map(|steps| choice.after_current(steps)), [second, third, first]);
+        assert_eq!([second, third, first].map(|gateway| choice.offset_of(gateway)), [0, 1, 2]);
     }
 
     #[test]

@@ -17,7 +17,7 @@ use crate::connection::Link;
 use crate::error::ClientError;
 use crate::expect::{Condition, Expect};
 use crate::options::Options;
-use crate::rpc::{cluster, records};
+use crate::rpc::cluster;
 use crate::scope::Scope;
 use crate::watch::{Watch, WatchQuery};
 use crate::watch_topology::TopologyWatch;
@@ -137,10 +137,9 @@ impl Client {
                 self.scoped("put", put).await?;
             return Ok(PutResponse { partition_id, position, version: result.version, revision });
         }
-        let message = |request_id| PutRequest { key, value, precondition, request_id: Some(request_id) };
-        let call = |channel, request| async move { records(channel).put(request).await };
-        let send = |link: Link, request| link.send(request, call);
-        self.core.write("put", message, send).await
+        self.core
+            .write("put", key.clone(), |id| PutRequest { key, value, precondition, request_id: Some(id) })
+            .await
     }
 
     /// Deletes a record. Deleting one that does not exist succeeds, and the response says so.
@@ -178,10 +177,9 @@ impl Client {
                 self.scoped("delete", delete).await?;
             return Ok(DeleteResponse { partition_id, position, existed: result.existed });
         }
-        let message = |request_id| DeleteRequest { key, precondition, request_id: Some(request_id) };
-        let call = |channel, request| async move { records(channel).delete(request).await };
-        let send = |link: Link, request| link.send(request, call);
-        self.core.write("delete", message, send).await
+        self.core
+            .write("delete", key.clone(), |id| DeleteRequest { key, precondition, request_id: Some(id) })
+            .await
     }
 
     async fn scoped(
@@ -232,8 +230,8 @@ impl Client {
         Self { is_scanning: true, ..self.clone() }
     }
 
-    /// A client for a call whose record may take many seconds on a slow link. It waits six times as long before it
-    /// tries another gateway. The call's deadline still holds.
+    /// A client for a call whose record may take many seconds on a slow link. A single call waits six times as long
+    /// before it tries another gateway. The call's deadline still holds.
     #[must_use]
     #[doc(hidden)]
     pub fn for_large_record(&self) -> Self {

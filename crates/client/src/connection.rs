@@ -3,24 +3,20 @@
 //! The old connection stays until a new one leads to a gateway that serves. If the cluster has lost its majority, a load
 //! balancer may accept no new connections, and stale reads need the old one.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use evenkeel_transport::Dialer;
-use futures::FutureExt;
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
+use tokio::sync::SetOnce;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Request, Response, Status};
 
 use crate::credentials::Token;
 use crate::health::{self, Health};
-use crate::liveness::Liveness;
-use crate::shared_stream::SharedStream;
-use crate::streamable::Streamable;
 
 /// Failed calls start at most one search in this time.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,8 +25,6 @@ const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(4);
 /// A gateway that is not isolated is left at most once in this time.
 const KEPT_FOR: Duration = Duration::from_secs(5);
-/// A connection that is silent for this long is closed, even if no other one works.
-pub(crate) const DEAD_AFTER: Duration = Duration::from_secs(60);
 
 /// A connection that reconnects by itself when it breaks. One that falls silent without breaking is replaced:
 /// after a network outage, TCP waits before it sends again, up to as long as the outage lasted.
@@ -40,19 +34,12 @@ pub(crate) struct Connection {
     pub(crate) dialer: Dialer,
     pub(crate) endpoint: Endpoint,
     link: RwLock<Link>,
-    /// When it last carried a response, or was created, in milliseconds since the client was.
-    pub(crate) last_response_ms: AtomicU64,
-    /// Whether the gateway has answered the last check with "not serving".
-    is_isolated: AtomicBool,
     searches: Mutex<Searches>,
-    pub(crate) liveness: Liveness,
 }
 
 #[derive(Debug, Default)]
 struct Searches {
     last: Option<JoinHandle<()>>,
-    /// The last [`keep_in_reserve`].
-    reserve: Option<JoinHandle<()>>,
     /// When the last search with [`Leave::Anyway`] began.
     forced_at: Option<Instant>,
 }
@@ -69,78 +56,78 @@ pub(crate) enum Leave {
 #[derive(Clone, Debug)]
 pub(crate) struct Link {
     pub(crate) channel: Channel,
-    stream: Arc<SharedStream>,
+    state: Arc<LinkState>,
+}
+
+#[derive(Debug, Default)]
+struct LinkState {
+    /// Of single calls. They show whether the gateway is silent, or only one call is slow.
+    responses: AtomicU64,
+    /// Set when a stream has found the gateway silent.
+    silent: SetOnce<()>,
 }
 
 impl Link {
-    /// Makes one attempt on the shared stream, or else as a single `call`.
-    pub(crate) async fn send<M: Streamable, F: Future<Output = Result<Response<M::Response>, Status>>>(
-        self,
-        request: Request<M>,
-        call: impl FnOnce(Channel, Request<M>) -> F,
-    ) -> F::Output {
-        match self.stream.send(&self.channel, &request).await {
-            Some(response) => response.map(Response::new),
-            // Boxed because it is large, and would be part of every request on the stream.
-            None => Box::pin(call(self.channel, request)).await,
-        }
+    pub(crate) fn new(channel: Channel) -> Self {
+        Self { channel, state: Arc::default() }
+    }
+
+    pub(crate) fn responses(&self) -> u64 {
+        self.state.responses.load(Relaxed)
+    }
+
+    pub(crate) fn count_response(&self) {
+        self.state.responses.fetch_add(1, Relaxed);
+    }
+
+    pub(crate) async fn until_silent(&self) {
+        self.state.silent.wait().await;
     }
 }
 
 impl Connection {
     pub(crate) fn new(dialer: Dialer, endpoint: Endpoint) -> Arc<Self> {
-        Arc::new(Self {
-            link: RwLock::new(Link { channel: dialer.channel(&endpoint), stream: Arc::default() }),
-            dialer,
-            endpoint,
-            last_response_ms: AtomicU64::new(0),
-            is_isolated: AtomicBool::new(false),
-            searches: Mutex::default(),
-            liveness: Liveness::new(),
-        })
+        let link = RwLock::new(Link::new(dialer.channel(&endpoint)));
+        Arc::new(Self { dialer, endpoint, link, searches: Mutex::default() })
     }
 
     pub(crate) fn link(&self) -> Link {
         self.link.read().clone()
     }
 
-    /// Calls may time out although their connection works. So that of an isolated gateway stays, and any other is kept
-    /// in reserve until a new one works.
-    pub(crate) fn replace_silent(self: &Arc<Self>) {
-        if self.is_isolated.load(Relaxed) {
-            return;
-        }
-        let old = self.link().channel;
-        self.reconnect();
-        let mut searches = self.searches.lock();
-        if let Some(search) = searches.last.take() {
-            search.abort();
-        }
-        // Otherwise `old` has never worked, and its predecessor is the reserve.
-        if searches.reserve.as_ref().is_none_or(JoinHandle::is_finished) {
-            searches.reserve = Some(tokio::spawn(keep_in_reserve(Arc::downgrade(self), old)));
+    /// A link that nothing else uses. It connects when it is first used.
+    pub(crate) fn new_link(&self) -> Link {
+        Link::new(self.dialer.channel_to_any_address(&self.endpoint))
+    }
+
+    /// Gives later calls a new link in place of this one, unless they have another already.
+    pub(crate) fn forget(&self, link: &Link) {
+        let mut current = self.link.write();
+        if Arc::ptr_eq(&current.state, &link.state) {
+            *current = self.new_link();
         }
     }
 
-    /// Gives later calls a new connection.
-    pub(crate) fn reconnect(&self) {
-        self.replace(self.dialer.channel_to_any_address(&self.endpoint));
+    /// Ends the single calls that wait on a link, and forgets it.
+    pub(crate) fn declare_silent(&self, link: &Link) {
+        self.forget(link);
+        // Several streams may have used it.
+        let _ = link.state.silent.set(());
     }
 
     /// Gives later calls a new connection if that leads to a gateway that serves this client, and returns whether it does.
     pub(crate) async fn replace_if_accepted(&self, token: Option<&Token>) -> bool {
-        let Some(channel) = self.open_serving().await else { return false };
-        let is_accepted = !health::refuses_credentials(channel.clone(), token).await;
+        let Some(link) = self.open_serving().await else { return false };
+        let is_accepted = !health::refuses_credentials(link.channel.clone(), token).await;
         if is_accepted {
-            self.replace(channel);
+            self.replace(link);
         }
         is_accepted
     }
 
-    /// Calls in flight stay on the old channel, and requests on its stream.
-    fn replace(&self, channel: Channel) {
-        *self.link.write() = Link { channel, stream: Arc::default() };
-        self.is_isolated.store(false, Relaxed);
+    /// Calls and streams that are open stay on the old link.
+    pub(crate) fn replace(&self, link: Link) {
+        *self.link.write() = link;
     }
 
     /// Starts a search in the background, unless one is running.
@@ -161,43 +148,17 @@ impl Connection {
 
     /// Tries one new connection if necessary. Returns whether the search must go on.
     async fn try_another(&self, leave: Leave) -> bool {
-        if leave == Leave::IfIsolated {
-            let is_isolated = health::check(self.link().channel).await == Health::NotServing;
-            self.is_isolated.store(is_isolated, Relaxed);
-            if !is_isolated {
-                return false;
-            }
+        let link = self.link();
+        if leave == Leave::IfIsolated && health::check(link.channel).await != Health::NotServing {
+            return false;
         }
         self.open_serving().await.map(|better| self.replace(better)).is_none()
     }
 
     /// A new connection to this address, if it leads to a gateway that serves.
-    fn open_serving(&self) -> impl Future<Output = Option<Channel>> + use<> {
-        let candidate = self.dialer.channel_to_any_address(&self.endpoint);
-        async { (health::check(candidate.clone()).await == Health::Serving).then_some(candidate) }
-    }
-
-    /// Returns once this gateway is silent, while a new connection to the address of `next` works. That replaces the one
-    /// of `next`, which is `self` if there is only one address. Of many attempts that wait together, one gets true.
-    pub(crate) async fn until_silent(&self, next: &Self) -> bool {
-        let check = || health::check(self.link().channel).map(drop).boxed();
-        let found = self.liveness.until_silent(check, || next.open_serving().boxed()).await;
-        found.map(|channel| next.replace(channel)).is_some()
-    }
-}
-
-/// Goes back to the `old` channel if it responds before any successor does.
-async fn keep_in_reserve(connection: Weak<Connection>, old: Channel) {
-    let until = Instant::now() + DEAD_AFTER;
-    while Instant::now() < until
-        && let Some(connection) = connection.upgrade()
-        && health::check(connection.link().channel).await == Health::Unknown
-    {
-        if health::check(old.clone()).await != Health::Unknown {
-            return connection.replace(old);
-        }
-        drop(connection);
-        sleep(SEARCH_INTERVAL).await;
+    async fn open_serving(&self) -> Option<Link> {
+        let candidate = self.new_link();
+        (health::check(candidate.channel.clone()).await == Health::Serving).then_some(candidate)
     }
 }
 

@@ -2,11 +2,13 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use evenkeel_transport::{UnreadableFile, read_secret};
 use parking_lot::Mutex;
-use tonic::metadata::{Ascii, MetadataValue};
+use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 
 /// How often a token's file is read while the token is in use.
 const REREAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -80,6 +82,38 @@ impl Token {
             }
         }
         header.clone()
+    }
+}
+
+/// Where a client's [`Identity`] comes from.
+#[derive(Clone, Debug)]
+pub(crate) struct Credentials {
+    pub(crate) token: Option<Token>,
+    pub(crate) is_restore: Arc<AtomicBool>,
+}
+
+impl Credentials {
+    pub(crate) fn current(&self) -> Identity {
+        let token = self.token.as_ref().map(Token::current_header);
+        Identity { token, is_restore: self.is_restore.load(Relaxed) }
+    }
+}
+
+/// The headers that decide what a call or a stream may do.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Identity {
+    pub(crate) token: Option<MetadataValue<Ascii>>,
+    is_restore: bool,
+}
+
+impl Identity {
+    pub(crate) fn present(&self, headers: &mut MetadataMap) {
+        if let Some(token) = &self.token {
+            headers.insert("authorization", token.clone());
+        }
+        if self.is_restore {
+            headers.insert(evenkeel_protocol::RESTORE, 1.into());
+        }
     }
 }
 

@@ -45,7 +45,7 @@ pub enum ClientError {
         call: &'static str,
         /// Its deadline.
         timeout: Duration,
-        /// How many times it was sent; 0 if it spent all its time waiting for other writes of this client.
+        /// How many times it was sent; 0 if it spent all its time waiting in this client.
         attempts: u32,
         /// Whether one of these attempts may have been carried out. If not, the call certainly did nothing.
         in_doubt: bool,
@@ -169,10 +169,25 @@ impl ClientError {
         Self::Refused { call, refusal: Box::new(refusal) }
     }
 
-    /// A call has waited for others of this client until its deadline.
+    /// A call has waited in this client until its deadline.
     pub(crate) fn never_sent(call: &'static str, timeout: Duration, why: &str) -> Self {
         let last = format!("never sent: {why}");
         Self::DeadlineExceeded { call, timeout, attempts: 0, in_doubt: false, last }
+    }
+
+    /// The error of a write that was not sent, because the barrier before it has failed with this one.
+    pub(crate) fn before_sending(self, timeout: Duration) -> Self {
+        match self {
+            Self::DeadlineExceeded { call, timeout, attempts, last, .. } => {
+                Self::DeadlineExceeded { call, timeout, attempts, in_doubt: false, last }
+            }
+            Self::Refused { call, refusal } if refusal.reason == "OUTCOME_UNKNOWN" => Self::never_sent(
+                call,
+                timeout,
+                "the outcome of an earlier write of this key is still unknown",
+            ),
+            error => error,
+        }
     }
 
     /// A wait that has changed nothing has reached its deadline.
@@ -290,6 +305,17 @@ pub(crate) fn has_expired(status: &Status) -> bool {
     reason(status).as_deref() == Some("CERTIFICATE_EXPIRED")
 }
 
+/// Whether a stream was refused by a gateway that is isolated.
+pub(crate) fn is_isolation(status: &Status) -> bool {
+    reason(status).as_deref() == Some("NO_LEADER")
+}
+
+/// Whether a stream that ended with this status has had a response to every request that its gateway has started. That
+/// holds when the gateway ends it, unless the client has read nothing.
+pub(crate) fn has_answered_all(status: &Status) -> bool {
+    reason(status).is_some_and(|reason| reason != "ANSWERS_UNTAKEN")
+}
+
 /// Whether the connection broke: a status with a source was created on this side, by a broken connection.
 pub(crate) fn connection_broke(status: &Status) -> bool {
     std::error::Error::source(status).is_some()
@@ -343,15 +369,6 @@ pub(crate) fn status_of_write(error: WriteError, prefix: &str) -> Status {
     Status::with_error_details(code.into(), message.replace(prefix, ""), details)
 }
 
-/// The client's own refusal of an attempt that it has not sent. The call goes on.
-pub(crate) fn waited_too_long() -> Status {
-    let message =
-        "the cluster is overloaded, and other requests of this client were ahead; send fewer at once";
-    let mut details = ErrorDetails::with_error_info("TOO_MANY_IN_FLIGHT", ERROR_DOMAIN, []);
-    details.set_retry_info(Some(Duration::ZERO));
-    Status::with_error_details(Code::ResourceExhausted, message, details)
-}
-
 /// Whether something that failed with this code may succeed later.
 fn is_transient(code: Code) -> bool {
     matches!(code, Code::Unavailable | Code::DeadlineExceeded | Code::Aborted | Code::Cancelled)
@@ -388,7 +405,6 @@ mod tests {
             (status_with(Code::Unknown, "OUTCOME_UNKNOWN"), Retry::Never),
             (status_with(Code::ResourceExhausted, "SLOW_WATCHER"), Retry::After(None)),
             (status_with(Code::Unauthenticated, "CERTIFICATE_EXPIRED"), Retry::After(None)),
-            (waited_too_long(), Retry::After(Some(Duration::ZERO))),
             (status_with(Code::Unauthenticated, "UNKNOWN_TOKEN"), Retry::Never),
             (status_with(Code::InvalidArgument, "REQUEST_ID_REUSED"), Retry::Never),
             (status_with(Code::Unimplemented, "CLUSTER_VERSION_TOO_LOW"), Retry::Never),

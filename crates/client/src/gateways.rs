@@ -6,21 +6,20 @@ use std::time::{Duration, Instant};
 
 use evenkeel_transport::{ClientTls, is_loopback, tls_problem};
 use futures::future::{join_all, select_ok};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Handle;
 use tonic::Status;
 use tonic::transport::Endpoint;
 
 use crate::choice::Choice;
-use crate::connection::{Connection, DEAD_AFTER, Leave, Link};
+use crate::connection::{Connection, Leave, Link};
 use crate::credentials::Token;
 use crate::error::{ClientError, Retry, connection_broke, has_expired, is_exhausted, retry_advice};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// Calls that find out within this time that their connection has outlived its certificate get one new
-/// connection together.
-const EXPIRED_TOGETHER: Duration = Duration::from_millis(100);
+/// A connection that is silent for this long is closed, even if no other one works.
+const DEAD_AFTER: Duration = Duration::from_secs(60);
 /// Large enough that one connection carries many 1 MiB values at once.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 /// h2 counts up to 256 bytes for each small message that waits to be read. When these add up to half of this
@@ -51,6 +50,7 @@ pub(crate) struct Gateways {
 #[derive(Debug)]
 struct Connections {
     calls: Vec<Arc<Connection>>,
+    large_writes: Arc<Connection>,
     /// A proxy may limit the streams of a connection, and watches keep theirs.
     watches: Arc<Connection>,
     /// Only for a busy client.
@@ -61,13 +61,15 @@ struct Connections {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Route {
     pub(crate) gateway: usize,
-    connection: usize,
+    /// Selects one of the connections for calls, modulo their number.
+    pub(crate) connection: usize,
     purpose: Purpose,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Purpose {
     Call,
+    LargeWrite,
     Watch,
     /// The renewal of a busy client, of which so many attempts have failed.
     Renewal {
@@ -76,6 +78,13 @@ enum Purpose {
 }
 
 impl Route {
+    /// That of the stream for large writes, [at](Self::at) any gateway.
+    pub(crate) const LARGE_WRITES: Self = Self { gateway: 0, connection: 0, purpose: Purpose::LargeWrite };
+
+    pub(crate) fn at(self, gateway: usize) -> Self {
+        Self { gateway, ..self }
+    }
+
     fn retried_at(self, gateway: usize) -> Self {
         let purpose = match self.purpose {
             Purpose::Renewal { failures } => Purpose::Renewal { failures: failures + 1 },
@@ -91,54 +100,35 @@ pub(crate) struct OpenWatch {
     _counted: Arc<()>,
 }
 
-/// An attempt without a result. A caller whose own timeout is shorter than the attempt's drops it, and must not be
-/// sent to a silent gateway for ever.
+/// An attempt without a result.
 pub(crate) struct Pending<'a> {
     gateways: &'a Gateways,
-    route: Route,
     began: Duration,
-    /// How many other attempts were in flight then.
-    pub(crate) others: usize,
-    has_ended: bool,
+    /// Set while a single call waits there. A caller whose own timeout is shorter than the attempt's drops it, and must
+    /// not be sent to a silent gateway for ever.
+    pub(crate) leaves_if_dropped: Option<Route>,
 }
 
 impl Pending<'_> {
-    /// `first` is where its call began.
-    pub(crate) fn succeeded(mut self, first: Route) {
-        self.has_ended = true;
-        let Self { gateways, route, .. } = self;
-        let now = gateways.began.elapsed();
-        gateways.choice.lock().succeeded(first.gateway, route.gateway, now);
-        let connection = gateways.connection(route);
-        connection.last_response_ms.store(now.as_millis() as u64, Relaxed);
-        connection.liveness.heard(tokio::time::Instant::now());
-    }
-
-    /// The request itself was at fault.
-    pub(crate) fn refused(mut self) {
-        self.has_ended = true;
-    }
-
-    /// Returns the route of the next attempt.
-    pub(crate) fn failed(mut self) -> Route {
-        self.has_ended = true;
-        self.leave_unless_others_succeed()
-    }
-
-    fn leave_unless_others_succeed(&self) -> Route {
+    /// `first` is the gateway where its call began.
+    pub(crate) fn succeeded(&self, first: usize, gateway: usize) {
         let now = self.gateways.began.elapsed();
-        let mut choice = self.gateways.choice.lock();
-        choice.attempt_failed(self.route.gateway, self.began, now);
-        self.route.retried_at(choice.next(self.route.gateway, now))
+        self.gateways.choice().succeeded(first, gateway, now);
+    }
+
+    /// Leaves the gateway unless other calls succeed there, and returns whether it does.
+    pub(crate) fn failed(&self, gateway: usize) -> bool {
+        let now = self.gateways.began.elapsed();
+        self.gateways.choice().attempt_failed(gateway, self.began, now)
     }
 }
 
 impl Drop for Pending<'_> {
     fn drop(&mut self) {
         self.gateways.in_flight.fetch_sub(1, Relaxed);
-        if !self.has_ended {
-            self.gateways.connection(self.route).search(Leave::IfIsolated);
-            self.leave_unless_others_succeed();
+        if let Some(route) = self.leaves_if_dropped {
+            self.gateways.connection(route).search(Leave::IfIsolated);
+            self.failed(route.gateway);
         }
     }
 }
@@ -163,7 +153,7 @@ impl Gateways {
             let connection =
                 || Connection::new(tls.map(ClientTls::grpc).unwrap_or_default(), endpoint.clone());
             let calls = (0..connections_per_gateway.max(1)).map(|_| connection()).collect();
-            Connections { calls, watches: connection(), renewals: connection() }
+            Connections { calls, large_writes: connection(), watches: connection(), renewals: connection() }
         };
         Ok(Self {
             addresses: addresses.to_vec(),
@@ -181,9 +171,17 @@ impl Gateways {
 
     /// Returns once any gateway accepts a connection, or says why none does.
     pub(crate) async fn probe(&self) -> Result<(), ClientError> {
-        let connections = self.connections.iter().map(|connections| &connections.calls[0]);
+        let connect = |gateway: usize| async move {
+            let connection = &self.connections[gateway].calls[0];
+            let channel = connection.dialer.connected(&connection.endpoint).await?;
+            // That saves the first call more time than its stream needs to open.
+            if gateway == self.choice().after_current(0) {
+                connection.replace(Link::new(channel));
+            }
+            Ok::<_, tonic::transport::Error>(())
+        };
         // There is at least one gateway, as `select_ok` requires.
-        let attempts = connections.map(|each| Box::pin(each.dialer.connected(&each.endpoint)));
+        let attempts: Vec<_> = (0..self.count()).map(|gateway| Box::pin(connect(gateway))).collect();
         select_ok(attempts).await.map(drop).map_err(|error| self.not_connected(&error))
     }
 
@@ -201,14 +199,24 @@ impl Gateways {
     /// If an attempt failed because a certificate was rejected or TLS was missing, explains that in a
     /// sentence; nothing was done then. A certificate that has expired since the connection was opened says
     /// nothing about the next connection.
-    pub(crate) fn tls_failure(&self, route: Route, status: &Status) -> Option<String> {
-        if has_expired(status) && self.claim_replacement(route, EXPIRED_TOGETHER) {
-            self.connection(route).reconnect();
+    pub(crate) fn tls_failure(&self, route: Route, link: &Link, status: &Status) -> Option<String> {
+        if has_expired(status) {
+            self.connection(route).forget(link);
         }
         // Only the connection learns why the server rejected it: a call just sees it break.
         let refusal = || self.connection(route).dialer.refusal().filter(|_| connection_broke(status));
         let problem = tls_problem(status).filter(|problem| problem.is_about_trust).or_else(refusal);
         problem.map(|problem| problem.sentence)
+    }
+
+    pub(crate) fn choice(&self) -> MutexGuard<'_, Choice> {
+        self.choice.lock()
+    }
+
+    /// One for each connection for calls, [at](Route::at) any gateway.
+    pub(crate) fn call_routes(&self) -> impl Iterator<Item = Route> {
+        let route = |connection| Route { gateway: 0, connection, purpose: Purpose::Call };
+        (0..self.connections[0].calls.len()).map(route)
     }
 
     /// Where a call begins.
@@ -273,6 +281,11 @@ impl Gateways {
         Route { gateway, connection: 0, purpose: Purpose::Call }
     }
 
+    /// The route of the attempt after one that has failed.
+    pub(crate) fn next(&self, route: Route) -> Route {
+        route.retried_at(self.choice.lock().next(route.gateway, self.began.elapsed()))
+    }
+
     /// Makes calls begin elsewhere. Returns the route of the next attempt.
     pub(crate) fn leave(&self, route: Route) -> Route {
         let mut choice = self.choice.lock();
@@ -292,12 +305,11 @@ impl Gateways {
         self.leave(route)
     }
 
-    pub(crate) fn pending(&self, route: Route) -> Pending<'_> {
-        let others = self.in_flight.fetch_add(1, Relaxed);
-        if others + 1 == BUSY_ATTEMPTS {
+    pub(crate) fn pending(&self) -> Pending<'_> {
+        if self.in_flight.fetch_add(1, Relaxed) + 1 == BUSY_ATTEMPTS {
             self.was_busy.store(true, Relaxed);
         }
-        Pending { gateways: self, route, began: self.began.elapsed(), others, has_ended: false }
+        Pending { gateways: self, began: self.began.elapsed(), leaves_if_dropped: None }
     }
 
     /// Avoids a gateway at which a watch has failed: another one might serve it.
@@ -312,35 +324,22 @@ impl Gateways {
         self.connection(route).search(if self.count() == 1 { Leave::Anyway } else { Leave::IfIsolated });
     }
 
-    /// Returns once the gateway of an attempt that begins now has fallen silent.
-    pub(crate) async fn until_silent(&self, route: Route) {
-        let next = self.choice.lock().next(route.gateway, self.began.elapsed());
-        let next = self.connection(Route { gateway: next, ..route });
-        if self.connection(route).until_silent(next).await && route.purpose != Purpose::Watch {
-            // It probably leads to the same machine, and a watch would take long to find that out.
-            self.connections[route.gateway].watches.reconnect();
+    /// Ends the single calls that wait on the link of a silent stream, and replaces it. The other connections to its address
+    /// probably lead to the same machine, and would take long to find that out.
+    pub(crate) fn declare_silent(&self, route: Route, link: &Link) {
+        self.connection(route).declare_silent(link);
+        let Connections { watches, renewals, .. } = &self.connections[route.gateway];
+        for connection in [watches, renewals] {
+            connection.declare_silent(&connection.link());
         }
     }
 
-    /// Reports that a call had no response for `timeout`. If no other call on that connection had one either,
-    /// calls get a new connection from now on.
-    pub(crate) fn silent(&self, route: Route, timeout: Duration) {
-        if self.claim_replacement(route, timeout) {
-            self.connection(route).replace_silent();
-        }
-    }
-
-    /// Whether no call on the connection has succeeded for `timeout`. Of many calls that ask together, one gets true.
-    fn claim_replacement(&self, route: Route, timeout: Duration) -> bool {
-        let now_ms = self.began.elapsed().as_millis() as u64;
-        let connection = self.connection(route);
-        let last_response_ms = connection.last_response_ms.load(Relaxed);
-        let is_silent = last_response_ms + timeout.as_millis() as u64 <= now_ms;
-        is_silent
-            && connection
-                .last_response_ms
-                .compare_exchange(last_response_ms, now_ms, Relaxed, Relaxed)
-                .is_ok()
+    /// Replaces a link on which no single call has had a response for the time of an attempt. The stream looks after the
+    /// connection that it uses.
+    pub(crate) fn timed_out(&self, route: Route, link: &Link) {
+        let Connections { watches, renewals, .. } = &self.connections[route.gateway];
+        watches.forget(link);
+        renewals.forget(link);
     }
 
     pub(crate) fn link(&self, route: Route) -> Link {
@@ -348,8 +347,9 @@ impl Gateways {
     }
 
     pub(crate) fn connection(&self, route: Route) -> &Arc<Connection> {
-        let Connections { calls, watches, renewals } = &self.connections[route.gateway];
+        let Connections { calls, large_writes, watches, renewals } = &self.connections[route.gateway];
         match route.purpose {
+            Purpose::LargeWrite => large_writes,
             Purpose::Watch => watches,
             // A new connection may be refused, so every other round of the gateways uses the usual ones.
             Purpose::Renewal { failures } if (failures / self.count()).is_multiple_of(2) => renewals,

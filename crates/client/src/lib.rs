@@ -2,7 +2,7 @@
 //!
 //! [`Client`] talks to one or more gateways and hides what a caller cannot act on: a gateway that went away,
 //! a partition that changes its leader, a reply that got lost. Every write carries a request id and every
-//! retry repeats it, so a write applies once however often it is sent (`lanes`). Waiting is bounded: each
+//! retry repeats it, so a write applies once however often it is sent (`request_ids`). Waiting is bounded: each
 //! call has a deadline, each retry backs off (`attempts`). What remains is a typed [`ClientError`] that says
 //! what failed and what to do about it.
 //!
@@ -38,9 +38,8 @@ mod expect;
 mod gateways;
 mod health;
 mod key_lock;
-mod lanes;
+mod lane;
 mod lease_clock;
-mod liveness;
 mod mirror;
 mod observer;
 mod operation;
@@ -51,11 +50,13 @@ mod records_v2;
 mod records_v3;
 mod releases;
 mod renewals;
+mod request_ids;
 mod request_stream;
 mod resumption;
 mod rpc;
 mod scope;
 mod session;
+mod shared_calls;
 mod shared_stream;
 mod silence;
 mod state_stream;

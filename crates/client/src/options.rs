@@ -6,7 +6,6 @@ use evenkeel_transport::ClientTls;
 use tonic::metadata::{Ascii, MetadataValue};
 
 use crate::credentials::Token;
-use crate::lanes::LANES_MAX;
 
 /// How a client behaves. Only the gateways have no default.
 #[derive(Clone, Debug)]
@@ -25,17 +24,16 @@ pub struct Options {
     pub connections_per_gateway: usize,
     /// Deadline of a call, including all its retries.
     pub call_timeout: Duration,
-    /// How long to wait for a response before trying the next gateway. Later attempts of a call wait
-    /// longer, and so do lists and writes of more than a mebibyte. A call leaves a gateway sooner if that also
-    /// leaves a health check unanswered, while another one serves.
+    /// How long a single call, such as a list or a renewal, waits for a response before it tries the next gateway. Later
+    /// attempts wait longer, and so do lists and large requests. Gets and writes on a stream wait for as long as their
+    /// gateway shows progress. Any call leaves a gateway sooner if that is silent while another one responds.
     pub attempt_timeout: Duration,
     /// A watch that cannot be resumed for this long ends with an error.
     pub watch_timeout: Duration,
-    /// Limit on writes in flight; further ones wait.
+    /// Limit on writes in flight; further ones wait. By default there is none, because the gateway judges load.
     pub concurrent_writes_max: usize,
-    /// Whether to send gets and small writes on one stream per gateway while more than a few of them are
-    /// in flight. That raises their throughput. Otherwise each is a call of its own, which a proxy can route to any
-    /// gateway behind it.
+    /// Whether gets and writes share a stream to the gateway, which costs less and lets the gateway pace them. Otherwise
+    /// each is a single call, which a proxy can route to any gateway behind it.
     pub share_streams: bool,
 }
 
@@ -51,7 +49,7 @@ impl Options {
             call_timeout: Duration::from_secs(15),
             attempt_timeout: Duration::from_secs(2),
             watch_timeout: Duration::from_secs(60),
-            concurrent_writes_max: LANES_MAX,
+            concurrent_writes_max: usize::MAX,
             share_streams: true,
         }
     }

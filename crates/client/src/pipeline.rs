@@ -1,6 +1,6 @@
 //! Keeps many writes in flight at once, and lets further ones wait without a deadline.
 //!
-//! Each write is an ordinary call in a task of its own, so concurrent ones go on the [shared stream](crate::shared_stream).
+//! Each write is an ordinary call in a task of its own, and goes on the [shared stream](crate::shared_stream).
 //! Writes in flight at the same time are applied in any order. A caller that needs a particular order has to
 //! wait for the response to the first.
 
@@ -21,7 +21,8 @@ use crate::call::Core;
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::expect::{Condition, Expect};
-use crate::lanes::{LANES_MAX, Lanes};
+
+const IN_FLIGHT_MAX: usize = 4_096;
 
 /// A handle to write through. Clones share its limit on writes in flight.
 #[derive(Clone, Debug)]
@@ -53,9 +54,9 @@ impl Client {
     /// and their deadlines begin when they are sent. Must be called inside a tokio runtime.
     #[must_use]
     pub fn pipeline(&self, in_flight_max: usize) -> Pipeline {
-        let in_flight_max = in_flight_max.clamp(1, LANES_MAX);
-        // It leaves the client's request ids to the client's own writes.
-        let mut core = Core { lanes: Lanes::new(in_flight_max), ..Core::clone(&self.core) };
+        let in_flight_max = in_flight_max.clamp(1, IN_FLIGHT_MAX);
+        // It leaves the client's limit to the client's own writes.
+        let mut core = Core { write_permits: None, ..Core::clone(&self.core) };
         // A bulk load is always worth a stream, and is too large for one trace.
         core.options.share_streams = true;
         core.options.traceparent = None;

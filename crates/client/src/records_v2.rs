@@ -92,11 +92,9 @@ impl Client {
         consistency: Consistency,
     ) -> Result<Option<Record>, ClientError> {
         let key = key.into();
-        let call = |channel, request| async move { records_v2(channel).get(request).await };
-        let send = |link: Link, request| link.send(request, call);
         let read = || async {
             let request = GetRequest { key: key.clone(), consistency: consistency.into() };
-            let found = self.core.call("get", request, send).await?;
+            let found = self.core.read("get", self.core.deadline(), request).await?;
             Ok((found.partition_id, found.record))
         };
         self.scope.get(&self.core, &key, read).await

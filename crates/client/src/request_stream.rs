@@ -1,327 +1,290 @@
-//! The state of one request stream: what to send next, and when to give the stream up. Pure.
+//! The state of one call of `Requests.Stream`, and the queue that it takes requests from. Pure.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
+use evenkeel_protocol::v1::Consistency;
 use evenkeel_protocol::v3::streamed_response::Result as Streamed;
-use evenkeel_protocol::v3::{StreamedRequest, StreamedRequests, StreamedResponse};
-use prost::Message;
+use evenkeel_protocol::v3::{StreamedRequest, StreamedResponses};
+use tokio::sync::oneshot;
 use tokio::time::Instant;
+use tonic::Status;
 
-use crate::attempts::too_late;
+use crate::credentials::Identity;
 
-/// Most bytes of requests in one message; the last request may exceed this.
-const MESSAGE_BYTES_MAX: usize = 512 << 10;
+/// A message takes no further request once it has this size. What is left in the queue is certainly unsent.
+const MESSAGE_BYTES_MAX: usize = 64 << 10;
+/// About what a request's tag, timeout and framing add to a message.
+const ENVELOPE_BYTES: usize = 16;
 /// No request has this tag, so an empty request with it withdraws nothing.
-const CHECK_TAG: u64 = 0;
-/// A full stream would leave a request without a timeout unread.
+pub(crate) const CHECK_TAG: u64 = 0;
 const EMPTY_TIMEOUT_MS: u32 = 1_000;
+const TIMEOUT_MS_MAX: u128 = 3_600_000;
+/// The window of a gateway that names none.
+const WINDOW_DEFAULT: usize = 2_048;
+/// In a backlog, a request is sent only if it has this long left, plus three times what the last one took.
+const TIME_LEFT_MIN: Duration = Duration::from_millis(250);
 
-/// A stream counts time in ticks, so a stall of this process does not pass for silence of the gateway.
-pub(crate) const TICK: Duration = Duration::from_millis(50);
-const TICKS_BEFORE_SILENT: u32 = 10;
-const TICKS_TO_OPEN_MAX: u32 = 20;
-const IDLE_TICKS_MAX: u32 = 20;
+/// Numbers the streams of a lane.
+pub(crate) type StreamId = u64;
 
-/// Why the client ends a stream.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ending {
-    Idle,
-    NeverOpened,
+/// Why a stream has ended.
+#[derive(Clone, Debug)]
+pub(crate) struct StreamFailure {
+    pub(crate) gateway: usize,
+    pub(crate) status: Status,
+    /// Set if a certificate was rejected, or TLS was missing.
+    pub(crate) tls_problem: Option<String>,
 }
 
-/// `C` stands for the caller of a request.
+/// How a request has left its lane.
 #[derive(Debug)]
-pub(crate) struct RequestStream<C> {
-    /// Whether it has had a response, so requests and responses both get through.
-    is_open: bool,
-    /// Whether it has owed a [result](is_result) for too long. It still finishes the requests that it has.
-    is_silent: bool,
-    is_over: bool,
-    last_tag: u64,
-    /// By tag, and only those that somebody is waiting for.
-    unsent: BTreeMap<u64, Unsent<C>>,
-    sent: BTreeMap<u64, C>,
-    /// The tags of the empty requests that the next message begins with.
-    empties: VecDeque<u64>,
-    /// Whether a request has been sent since the last result. A stream that is not open owes any response.
-    owes_result: bool,
-    silent_ticks: u32,
-    idle_ticks: u32,
+pub(crate) enum Exit {
+    /// `result` is `None` if this client does not understand it.
+    Response { result: Option<Streamed>, stream: StreamId, gateway: usize },
+    /// It is a stale get, which an isolated gateway serves only as a single call.
+    NeedsCall,
+    /// No stream has opened, for this reason.
+    NoStream(StreamFailure),
+    /// Its caller gave up while a gateway had it.
+    Unanswered,
+    /// Its caller gave up while every stream was silent.
+    Silence,
+    /// Its caller gave up while it waited for earlier requests.
+    Backlog,
 }
 
 #[derive(Debug)]
-struct Unsent<C> {
-    request: StreamedRequest,
+pub(crate) struct Outcome {
+    pub(crate) exit: Exit,
+    /// How many streams have carried it.
+    pub(crate) sends: u32,
+    /// Whether a gateway may have applied it without a response.
+    pub(crate) was_lost: bool,
+}
+
+/// One attempt of a get or a write. It is in its lane's [`Queue`], or waits on one stream.
+pub(crate) struct Request {
+    message: Arc<StreamedRequest>,
+    bytes: usize,
     began: Instant,
     deadline: Instant,
-    caller: C,
+    caller: oneshot::Sender<Outcome>,
+    sent_at: Instant,
+    sends: u32,
+    was_lost: bool,
 }
 
-/// The callers that a stream leaves without a response.
-pub(crate) struct Unanswered<C> {
-    pub(crate) sent: Vec<C>,
-    pub(crate) unsent: Vec<C>,
+impl Request {
+    /// `bytes` is the size of `message`. The receiver gets an outcome before the lane lets go of the request.
+    pub(crate) fn new(
+        message: Arc<StreamedRequest>,
+        bytes: usize,
+        began: Instant,
+        deadline: Instant,
+    ) -> (Self, oneshot::Receiver<Outcome>) {
+        let (caller, outcome) = oneshot::channel();
+        let bytes = bytes + ENVELOPE_BYTES;
+        (Self { message, bytes, began, deadline, caller, sent_at: began, sends: 0, was_lost: false }, outcome)
+    }
+
+    pub(crate) fn is_stale_get(&self) -> bool {
+        self.message.get.as_ref().is_some_and(|get| get.consistency() == Consistency::Stale)
+    }
+
+    /// Whether it would probably time out with an unknown outcome, and delay others that need not.
+    fn is_too_late(&self, now: Instant, latency: Duration) -> bool {
+        self.deadline - now < ((self.deadline - self.began) / 2).min(TIME_LEFT_MIN + 3 * latency)
+    }
+
+    pub(crate) fn end(self, exit: Exit) {
+        let was_lost = self.was_lost || matches!(exit, Exit::Unanswered);
+        // The caller may have stopped waiting for it.
+        let _ = self.caller.send(Outcome { exit, sends: self.sends, was_lost });
+    }
 }
 
-/// Whether a response shows that its gateway gets work done. One that is cut off from the cluster still sends errors.
-pub(crate) fn is_result(response: &StreamedResponse) -> bool {
-    !matches!(&response.result, Some(Streamed::Error(error)) if error.retry_after_ms.is_some())
+/// The requests that no stream has, by tag. Tags grow, so a request that returns is before all that were never sent.
+#[derive(Default)]
+pub(crate) struct Queue {
+    requests: BTreeMap<u64, Request>,
+    bytes: usize,
+    /// Those that were too late to be sent. Their callers wait for their deadlines.
+    skipped: BTreeMap<u64, Request>,
 }
 
-impl<C> RequestStream<C> {
-    pub(crate) fn new() -> Self {
+impl Queue {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.requests.is_empty()
+    }
+
+    pub(crate) fn insert(&mut self, tag: u64, request: Request) {
+        self.bytes += request.bytes;
+        self.requests.insert(tag, request);
+    }
+
+    pub(crate) fn remove(&mut self, tag: u64) -> Option<Request> {
+        let queued = self.requests.remove(&tag).inspect(|request| self.bytes -= request.bytes);
+        queued.or_else(|| self.skipped.remove(&tag))
+    }
+
+    fn pop(&mut self) -> Option<(u64, Request)> {
+        self.requests.pop_first().inspect(|(_, request)| self.bytes -= request.bytes)
+    }
+
+    /// Takes the requests of a stream that has ended.
+    pub(crate) fn take_back(&mut self, stream: RequestStream, may_be_applied: bool) {
+        for (tag, mut request) in stream.waiting {
+            request.was_lost |= may_be_applied;
+            self.insert(tag, request);
+        }
+    }
+
+    /// Ends the requests for which `concerns` is true.
+    pub(crate) fn end_all(&mut self, concerns: impl Fn(&Request) -> bool, exit: impl Fn() -> Exit) {
+        for (_, request) in self.requests.extract_if(.., |_, request| concerns(request)) {
+            self.bytes -= request.bytes;
+            request.end(exit());
+        }
+    }
+}
+
+pub(crate) struct RequestStream {
+    pub(crate) id: StreamId,
+    pub(crate) gateway: usize,
+    pub(crate) identity: Identity,
+    /// Whether it has had a message, so requests and responses both get through.
+    pub(crate) is_open: bool,
+    /// Where the lane belonged when it opened.
+    pub(crate) home: usize,
+    pub(crate) replace_at: Instant,
+    pub(crate) was_used: bool,
+    /// For how long it has owed a message. It grows by ticks, so a stall of this process does not count.
+    pub(crate) silence: Duration,
+    /// Its silence when another stream had a message although this one was silent.
+    pub(crate) overtaken_at: Option<Duration>,
+    /// The requests that were sent and whose callers still wait, by tag.
+    waiting: BTreeMap<u64, Request>,
+    /// The tags of the empty requests that the next message begins with.
+    empties: VecDeque<u64>,
+    window: usize,
+    /// How long the last request took.
+    latency: Duration,
+    /// When it first sent something since its last message.
+    asked_at: Option<Instant>,
+    /// Whether no request was waiting at `asked_at`, so that the next message shows the round trip.
+    was_idle: bool,
+}
+
+impl RequestStream {
+    pub(crate) fn new(id: StreamId, gateway: usize, identity: Identity, now: Instant) -> Self {
         Self {
+            id,
+            gateway,
+            identity,
             is_open: false,
-            is_silent: false,
-            is_over: false,
-            last_tag: CHECK_TAG,
-            unsent: BTreeMap::new(),
-            sent: BTreeMap::new(),
+            home: gateway,
+            replace_at: now,
+            was_used: false,
+            silence: Duration::ZERO,
+            overtaken_at: None,
+            waiting: BTreeMap::new(),
             empties: VecDeque::from([CHECK_TAG]),
-            owes_result: true,
-            silent_ticks: 0,
-            idle_ticks: 0,
+            window: 0,
+            latency: Duration::ZERO,
+            asked_at: Some(now),
+            was_idle: true,
         }
     }
 
-    pub(crate) fn is_open(&self) -> bool {
-        self.is_open
+    pub(crate) fn in_flight(&self) -> usize {
+        self.waiting.len()
     }
 
-    pub(crate) fn is_over(&self) -> bool {
-        self.is_over
+    /// Whether a gateway that lives would send a message soon.
+    pub(crate) fn owes(&self) -> bool {
+        self.asked_at.is_some() || !self.waiting.is_empty()
     }
 
-    pub(crate) fn takes_requests(&self) -> bool {
-        !self.is_silent && !self.is_over
+    /// Queues an empty request.
+    pub(crate) fn ask(&mut self, tag: u64, now: Instant) {
+        self.note_asked(now);
+        self.empties.push_back(tag);
     }
 
-    /// Queues a request, and returns its tag. `None` if the stream has ended.
-    pub(crate) fn add(
-        &mut self,
-        request: StreamedRequest,
-        caller: C,
-        now: Instant,
-        timeout: Duration,
-    ) -> Option<u64> {
-        if self.is_over {
-            return None;
-        }
-        self.last_tag += 1;
-        self.idle_ticks = 0;
-        self.unsent.insert(self.last_tag, Unsent { request, began: now, deadline: now + timeout, caller });
-        Some(self.last_tag)
-    }
-
-    /// Forgets a request, and withdraws it if the gateway still has it.
-    pub(crate) fn abandon(&mut self, tag: u64) {
-        self.unsent.remove(&tag);
-        if self.sent.remove(&tag).is_some() {
-            self.empties.push_back(tag);
+    fn note_asked(&mut self, now: Instant) {
+        if self.asked_at.is_none() {
+            self.was_idle = !self.owes();
+            self.asked_at = Some(now);
         }
     }
 
-    /// `None` if nothing is waiting to be sent. Withdrawals come first, so that none is overtaken by its caller's next
-    /// write. A request that is [`too_late`] goes to `refuse` instead.
-    pub(crate) fn next_message(&mut self, now: Instant, refuse: impl Fn(C)) -> Option<StreamedRequests> {
-        let mut requests = Vec::new();
-        let mut bytes = 0;
-        while bytes < MESSAGE_BYTES_MAX
-            && let Some(request) = self.next_request(now, &refuse)
+    /// Withdraws a request, if this stream has it.
+    pub(crate) fn withdraw(&mut self, tag: u64, now: Instant) -> Option<Request> {
+        if self.waiting.contains_key(&tag) {
+            self.ask(tag, now);
+        }
+        self.waiting.remove(&tag)
+    }
+
+    /// The requests of the next message, which count as sent from now on. `queue` is `None` for a stream that takes no
+    /// new requests. Withdrawals come first, so that none is overtaken by its caller's next write.
+    pub(crate) fn take(&mut self, queue: Option<&mut Queue>, now: Instant) -> Vec<StreamedRequest> {
+        let empties = self.empties.drain(..self.empties.len().min(MESSAGE_BYTES_MAX / ENVELOPE_BYTES));
+        let empty = |tag| StreamedRequest { tag, timeout_ms: EMPTY_TIMEOUT_MS, ..Default::default() };
+        let mut requests: Vec<_> = empties.map(empty).collect();
+        let Some(queue) = queue else { return requests };
+        let mut bytes = requests.len() * ENVELOPE_BYTES;
+        while self.waiting.len() < self.window
+            && bytes < MESSAGE_BYTES_MAX
+            && let Some((tag, request)) = queue.pop()
         {
-            bytes += request.encoded_len();
-            requests.push(request);
-        }
-        (!requests.is_empty()).then_some(StreamedRequests { requests })
-    }
-
-    fn next_request(&mut self, now: Instant, refuse: impl Fn(C)) -> Option<StreamedRequest> {
-        if let Some(tag) = self.empties.pop_front() {
-            return Some(StreamedRequest { tag, timeout_ms: EMPTY_TIMEOUT_MS, ..Default::default() });
-        }
-        while self.is_open
-            && let Some((tag, Unsent { request, began, deadline, caller })) = self.unsent.pop_first()
-        {
-            if now > too_late(began, deadline) {
-                refuse(caller);
+            let is_backlog =
+                queue.requests.len() >= self.window - self.waiting.len() || queue.bytes > MESSAGE_BYTES_MAX;
+            if now >= request.deadline || is_backlog && request.is_too_late(now, self.latency) {
+                queue.skipped.insert(tag, request);
                 continue;
             }
-            // The gateway should give up first, since only it can tell that nothing was written.
-            let timeout = (deadline - now) / 10 * 9;
-            let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1);
-            self.sent.insert(tag, caller);
-            self.owes_result = true;
-            return Some(StreamedRequest { tag, timeout_ms, ..request });
+            bytes += request.bytes;
+            let is_alone = queue.is_empty() && self.waiting.is_empty();
+            requests.push(self.send(tag, request, is_alone, now));
         }
-        None
+        requests
     }
 
-    /// Takes a message's responses, and returns those that somebody is waiting for.
-    pub(crate) fn receive(&mut self, responses: Vec<StreamedResponse>) -> Vec<(C, StreamedResponse)> {
-        if !self.is_open {
-            self.is_open = true;
-            self.end_silence();
-        }
-        responses
-            .into_iter()
-            .filter_map(|response| Some((self.sent.remove(&response.tag)?, response)))
-            .collect()
+    fn send(&mut self, tag: u64, mut request: Request, is_alone: bool, now: Instant) -> StreamedRequest {
+        self.note_asked(now);
+        self.was_used = true;
+        request.sent_at = now;
+        request.sends += 1;
+        // The gateway should give up first, since only it can tell that nothing was written.
+        let timeout_ms = ((request.deadline - now) / 10 * 9).as_millis().clamp(1, TIMEOUT_MS_MAX) as u32;
+        // On a slow link, a large response looks like silence. So it gets one try.
+        let any_size = is_alone && !request.was_lost;
+        let message =
+            StreamedRequest { tag, timeout_ms, any_size, ..StreamedRequest::clone(&request.message) };
+        self.waiting.insert(tag, request);
+        message
     }
 
-    /// To be called when any stream of its connection has had a result.
-    pub(crate) fn end_silence(&mut self) {
-        if self.is_open {
-            self.owes_result = false;
-            self.silent_ticks = 0;
+    /// Hands a message's responses to their callers. Returns the round trip, if the message shows it.
+    pub(crate) fn receive(&mut self, message: StreamedResponses, now: Instant) -> Option<Duration> {
+        let round_trip = self.asked_at.take().filter(|_| self.was_idle).map(|asked_at| now - asked_at);
+        self.is_open = true;
+        self.silence = Duration::ZERO;
+        self.overtaken_at = None;
+        self.window = if message.window > 0 { message.window as usize } else { WINDOW_DEFAULT };
+        for response in message.responses {
+            if let Some(request) = self.waiting.remove(&response.tag) {
+                self.latency = now - request.sent_at;
+                request.end(Exit::Response {
+                    result: response.result,
+                    stream: self.id,
+                    gateway: self.gateway,
+                });
+            }
         }
-    }
-
-    /// To be called after each [`TICK`].
-    pub(crate) fn tick(&mut self) -> Option<Ending> {
-        if self.owes_result {
-            self.silent_ticks = self.silent_ticks.saturating_add(1);
-        }
-        if !self.is_open {
-            return (self.silent_ticks >= TICKS_TO_OPEN_MAX).then_some(Ending::NeverOpened);
-        }
-        if self.silent_ticks >= TICKS_BEFORE_SILENT {
-            self.is_silent = true;
-        }
-        if self.unsent.is_empty() && self.sent.is_empty() {
-            self.idle_ticks += 1;
-        }
-        self.is_over = self.idle_ticks >= IDLE_TICKS_MAX;
-        self.is_over.then_some(Ending::Idle)
-    }
-
-    pub(crate) fn end(&mut self) -> Unanswered<C> {
-        self.is_over = true;
-        self.empties.clear();
-        Unanswered {
-            sent: std::mem::take(&mut self.sent).into_values().collect(),
-            unsent: std::mem::take(&mut self.unsent).into_values().map(|unsent| unsent.caller).collect(),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::cell::Cell;
-
-    use evenkeel_protocol::v1::WriteError;
-
-    use super::*;
-
-    const MINUTE: Duration = Duration::from_secs(60);
-
-    impl RequestStream<()> {
-        fn opened() -> Self {
-            let mut stream = Self::new();
-            assert_eq!(stream.tags(), [CHECK_TAG]);
-            stream.answer(CHECK_TAG);
-            stream
-        }
-
-        fn add_one(&mut self) -> u64 {
-            self.add(StreamedRequest::default(), (), Instant::now(), MINUTE).unwrap()
-        }
-
-        fn tags(&mut self) -> Vec<u64> {
-            let message = self.next_message(Instant::now(), drop).unwrap_or_default();
-            message.requests.iter().map(|request| request.tag).collect()
-        }
-
-        /// Returns whether a caller gets the response.
-        fn answer(&mut self, tag: u64) -> bool {
-            !self.receive(vec![StreamedResponse { tag, result: None }]).is_empty()
-        }
-
-        fn ticks(&mut self, count: u32) -> Option<Ending> {
-            (0..count).find_map(|_| self.tick())
-        }
-    }
-
-    #[test]
-    fn only_the_check_is_sent_until_it_is_answered() {
-        let mut stream = RequestStream::new();
-        let tag = stream.add_one();
-        assert_eq!(stream.tags(), [CHECK_TAG]);
-        assert_eq!(stream.ticks(TICKS_TO_OPEN_MAX - 1), None);
-        assert_eq!(stream.tags(), [0; 0]);
-        stream.answer(CHECK_TAG);
-        assert_eq!(stream.tags(), [tag]);
-        assert_eq!(RequestStream::new().ticks(TICKS_TO_OPEN_MAX), Some(Ending::NeverOpened));
-    }
-
-    #[test]
-    fn a_withdrawal_precedes_later_requests() {
-        let mut stream = RequestStream::opened();
-        let sent = stream.add_one();
-        assert_eq!(stream.tags(), [sent]);
-        let unsent = stream.add_one();
-        let later = stream.add_one();
-        stream.abandon(sent);
-        stream.abandon(unsent);
-        assert_eq!(stream.tags(), [sent, later]);
-        assert!(!stream.answer(sent));
-    }
-
-    #[test]
-    fn a_request_that_has_waited_for_half_of_its_time_is_not_sent() {
-        let mut stream = RequestStream::opened();
-        let now = Instant::now();
-        for seconds in [1, 3] {
-            stream.add(StreamedRequest::default(), (), now, Duration::from_secs(seconds));
-        }
-        let refused = Cell::new(0);
-        let message = stream.next_message(now + Duration::from_secs(1), |()| refused.set(refused.get() + 1));
-        let timeouts: Vec<_> = message.unwrap().requests.iter().map(|request| request.timeout_ms).collect();
-        assert_eq!((timeouts, refused.get()), (vec![1_800], 1));
-    }
-
-    #[test]
-    fn a_slow_request_costs_no_stream_while_later_ones_have_results() {
-        let mut stream = RequestStream::opened();
-        stream.add_one();
-        stream.tags();
-        stream.ticks(TICKS_BEFORE_SILENT - 1);
-        stream.end_silence();
-        stream.ticks(3 * TICKS_BEFORE_SILENT);
-        assert!(stream.takes_requests());
-    }
-
-    #[test]
-    fn a_stream_without_results_is_silent_although_it_responds_and_its_callers_leave() {
-        let mut stream = RequestStream::opened();
-        for _ in 0..TICKS_BEFORE_SILENT {
-            assert!(stream.takes_requests());
-            let tag = stream.add_one();
-            stream.tags();
-            stream.tick();
-            stream.abandon(tag);
-            stream.answer(tag);
-        }
-        assert!(!stream.takes_requests());
-    }
-
-    #[test]
-    fn only_an_error_that_asks_for_a_retry_is_no_result() {
-        let error = |retry_after_ms| Streamed::Error(WriteError { retry_after_ms, ..Default::default() });
-        let cases = [(Streamed::TooLarge(true), true), (error(None), true), (error(Some(0)), false)];
-        for (result, expected) in cases {
-            assert_eq!(is_result(&StreamedResponse { tag: 1, result: Some(result) }), expected);
-        }
-    }
-
-    #[test]
-    fn a_silent_stream_finishes_its_requests() {
-        let mut stream = RequestStream::opened();
-        let tag = stream.add_one();
-        stream.tags();
-        assert_eq!(stream.ticks(10 * IDLE_TICKS_MAX), None);
-        assert!(!stream.takes_requests());
-        assert!(stream.answer(tag));
-        assert_eq!(stream.ticks(IDLE_TICKS_MAX), Some(Ending::Idle));
+        round_trip
     }
 }

@@ -1,7 +1,5 @@
 //! gRPC stubs and message limits, shared by calls and streams.
 
-use std::time::Duration;
-
 use evenkeel_protocol::v1::cluster_client::ClusterClient;
 use evenkeel_protocol::v1::pools_client::PoolsClient;
 use evenkeel_protocol::v1::records_client::RecordsClient;
@@ -13,14 +11,6 @@ use tonic::transport::Channel;
 /// Largest response that is accepted. A page of 1,000 small records fits many times over; gateways cut a page
 /// of large ones short.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
-
-/// A request extension, for a request that may be sent on the shared stream instead.
-#[derive(Clone, Copy)]
-pub(crate) struct AttemptContext {
-    pub(crate) timeout: Duration,
-    /// How many other attempts are in flight. `None` if this one must be a call.
-    pub(crate) sharing_with: Option<usize>,
-}
 
 /// A request extension: an earlier attempt of the call has timed out.
 #[derive(Clone, Copy)]

@@ -4,19 +4,20 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use evenkeel_protocol::v1::{self, Fence, RaiseFenceRequest, RequestId};
+use evenkeel_protocol::v1::{self, Fence, RaiseFenceRequest};
 use evenkeel_protocol::v2;
 use evenkeel_protocol::v3::batch_operation::Operation as Kind;
 use evenkeel_protocol::v3::{self, BatchUpdate, Held};
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use tonic::{Code, Request};
+use tonic::Code;
 
 use crate::call::Core;
 use crate::connection::Link;
 use crate::error::ClientError;
 use crate::operation::Operation;
-use crate::rpc::{pools, records_v3};
+use crate::request_ids::Loan;
+use crate::rpc::pools;
 
 const LOCK_ENDED: &str = "the lock has expired or passed on; nothing was written";
 
@@ -122,9 +123,9 @@ impl Scope {
         operations: Vec<v3::BatchOperation>,
     ) -> Result<v3::WriteResponse, ClientError> {
         let deadline = core.deadline();
-        let lane = core.lane(call, deadline).await?;
+        let loan = core.borrow_id_for(call, deadline, &operations).await?;
         self.check_lease(call)?;
-        self.write_as(core, call, lane.request_id(), deadline, operations).await
+        self.write_as(core, call, &loan, deadline, operations).await
     }
 
     /// Sends a write under a request id that the caller holds.
@@ -132,7 +133,7 @@ impl Scope {
         &self,
         core: &Core,
         call: &'static str,
-        request_id: RequestId,
+        loan: &Loan,
         deadline: Instant,
         operations: Vec<v3::BatchOperation>,
     ) -> Result<v3::WriteResponse, ClientError> {
@@ -141,11 +142,8 @@ impl Scope {
             Box::pin(self.check_outer_fences(core, keys)).await?;
         }
         let operations = self.guarded(operations);
-        let request = v3::WriteRequest { operations, request_id: Some(request_id), fence: self.fence() };
-        let send = move |request: v3::WriteRequest| async move {
-            let route = &mut core.gateways.first();
-            Box::pin(core.call_until(route, deadline, 0, call, request, send_write)).await
-        };
+        let request = v3::WriteRequest { operations, request_id: Some(loan.id), fence: self.fence() };
+        let send = move |request: v3::WriteRequest| Box::pin(core.write_as(call, loan, deadline, request));
         // Only the gateway knows where keys are. It applies nothing of a batch that it refuses. So this tries all of the
         // job's locks in the batch, and then one at a time, once each has been found held.
         let all = &self.job_locks[..];
@@ -263,8 +261,7 @@ async fn check_alone(
     lock: &Held,
 ) -> Result<(), ClientError> {
     let request = v3::WriteRequest { operations: vec![check(lock)], ..Default::default() };
-    let route = &mut core.gateways.first();
-    match Box::pin(core.call_until(route, deadline, 0, call, request, send_write)).await {
+    match Box::pin(core.read(call, deadline, request)).await {
         Err(error) if cannot_guard(&error, 1) => Ok(()),
         Err(error) if error.is_precondition_failed() => Err(ClientError::fenced(call, LOCK_ENDED)),
         checked => checked.map(drop),
@@ -308,17 +305,4 @@ fn without_checks(
         }
         Err(error) => Err(error.without_first_operations(checks)),
     }
-}
-
-/// One attempt. One that takes a lock is a single call, so that it does not wait behind others on the shared stream.
-async fn send_write(
-    link: Link,
-    request: Request<v3::WriteRequest>,
-) -> Result<tonic::Response<v3::WriteResponse>, tonic::Status> {
-    let is_lock = |operation: &v3::BatchOperation| matches!(operation.operation, Some(Kind::Lock(_)));
-    let call = |channel, request| async move { records_v3(channel).write(request).await };
-    if request.get_ref().operations.iter().any(is_lock) {
-        return call(link.channel, request).await;
-    }
-    link.send(request, call).await
 }

@@ -26,10 +26,10 @@ use crate::call::Cleanup;
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::expect::Expect;
-use crate::lanes::LaneGuard;
 use crate::lease_clock;
 use crate::operation::Operation;
 use crate::renewals::{self, Action};
+use crate::request_ids::Loan;
 use crate::scope::LockSession;
 
 const RECORDS_MAX: usize = 10_000;
@@ -166,12 +166,9 @@ impl Session {
             let problem = format!("a session has at most {RECORDS_MAX} records; open another");
             return Err(ClientError::refused("put", &Status::invalid_argument(problem)));
         }
-        let mut lane = core.lane("put", deadline).await?;
+        let loan = core.borrow_id_for("put", deadline, std::slice::from_ref(&operation)).await?;
         let (report, outcome) = oneshot::channel();
-        if matches!(operation.operation, Some(Kind::Lock(_))) {
-            lane.refresh();
-        }
-        tokio::spawn(turn.write(lane, deadline, operation, report));
+        tokio::spawn(turn.write(loan, deadline, operation, report));
         outcome.await.unwrap_or_else(|_| Err(ClientError::runtime_stopped("put", core.options.call_timeout)))
     }
 
@@ -228,14 +225,13 @@ impl Turn {
     /// Reports the outcome by the deadline. If it is unknown then, repeats the write until it has one.
     async fn write(
         self,
-        lane: LaneGuard,
+        loan: Loan,
         deadline: Instant,
         operation: v3::BatchOperation,
         report: oneshot::Sender<Result<v3::WriteResponse, ClientError>>,
     ) {
         let (Client { core, scope, .. }, sent) = (&self.shared.client, lease_clock::now());
-        let mut outcome =
-            scope.write_as(core, "write", lane.request_id(), deadline, vec![operation.clone()]).await;
+        let mut outcome = scope.write_as(core, "write", &loan, deadline, vec![operation.clone()]).await;
         let is_unknown = outcome.as_ref().is_err_and(ClientError::outcome_is_unknown);
         if let Ok(written) = &outcome {
             let is_late = self.shared.is_due(sent);
@@ -255,17 +251,17 @@ impl Turn {
         // The caller may have stopped waiting for it.
         let _ = report.send(outcome);
         if is_unknown {
-            self.settle(lane, operation, sent).await;
+            self.settle(loan, operation, sent).await;
         }
     }
 
     /// An attempt at a lock replaces no record, so it outlasts its session as a release does. Any other put could
     /// replace a newer record, and is given up within a TTL of the session's end.
-    async fn settle(&self, mut lane: LaneGuard, operation: v3::BatchOperation, sent: Duration) {
-        let (Client { core, scope, .. }, id) = (&self.shared.client, lane.request_id());
+    async fn settle(&self, mut loan: Loan, operation: v3::BatchOperation, sent: Duration) {
+        let Client { core, scope, .. } = &self.shared.client;
         let (is_lock, began) = (matches!(operation.operation, Some(Kind::Lock(_))), Instant::now());
         while !self.shared.has_ended() || !is_lock && began.elapsed() < self.shared.ttl {
-            match scope.write_as(core, "write", id, core.deadline(), vec![operation.clone()]).await {
+            match scope.write_as(core, "write", &loan, core.deadline(), vec![operation.clone()]).await {
                 Ok(written) => return self.keep(&written, sent, core.deadline()).await,
                 Err(error) if error.may_pass() || error.is_about_credentials() => sleep(RETRY_PAUSE).await,
                 Err(_) => return,
@@ -274,13 +270,14 @@ impl Turn {
         if !is_lock {
             return;
         }
-        // The attempt keeps its client id, and the lane goes on with another.
-        lane.refresh();
-        let (scope, key) = (scope.without_leases(), self.key.clone());
+        // It must not keep other writes waiting.
+        drop(loan.permit.take());
+        let (scope, key, loan) = (scope.without_leases(), self.key.clone(), Arc::new(loan));
         core.release_in_background(move |core| {
             let (scope, key, operations) = (scope.clone(), key.clone(), vec![operation.clone()]);
+            let loan = Arc::clone(&loan);
             async move {
-                let written = scope.write_as(&core, "write", id, core.deadline(), operations).await?;
+                let written = scope.write_as(&core, "write", &loan, core.deadline(), operations).await?;
                 let held = Held { key, revision: written.revision };
                 renewals::send(&core, Action::Release, vec![held]).await.map(drop)
             }

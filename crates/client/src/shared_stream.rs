@@ -1,335 +1,325 @@
-//! Sends the gets and writes of many callers on one stream to a gateway.
+//! Gives each [lane](crate::lane) its streams, its connections and its ticks.
 //!
-//! Each call has to be set up and torn down by client and gateway, which costs them more than the request
-//! itself. On the stream, a request is just one attempt of its call: [`crate::call`] gives it up, repeats it with the
-//! same request id and tries other gateways as if it had been a call of its own. So whatever happens to a stream, each
-//! caller recovers independently.
+//! Each call has to be set up and torn down by client and gateway, which costs them more than the request itself. So the
+//! gets and writes of all callers share a stream. The tasks here hold no handle of the client, and end with the last.
 
+use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use evenkeel_protocol::OPTIONAL_STREAM;
-use evenkeel_protocol::v3::streamed_response::Result as Streamed;
-use evenkeel_protocol::v3::{StreamedRequests, StreamedResponse, StreamedResponses};
+use evenkeel_protocol::v3::{StreamedRequest, StreamedRequests};
 use futures::Stream;
 use futures::task::AtomicWaker;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep};
-use tonic::metadata::{Ascii, MetadataValue};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout_at};
+use tonic::Status;
 use tonic::transport::Channel;
-use tonic::{Request, Status};
 
-use crate::choice::review_interval;
-use crate::error::{status_of_write, waited_too_long};
-use crate::request_stream::{Ending, RequestStream, TICK, Unanswered, is_result};
-use crate::rpc::{AttemptContext, new_request, requests};
-use crate::streamable::Streamable;
+use crate::connection::Link;
+use crate::credentials::{Credentials, Identity};
+use crate::error::{Retry, is_exhausted, retry_advice};
+use crate::gateways::{Gateways, Route};
+use crate::lane::{Effects, Lane, TICK};
+use crate::request_stream::{Exit, Outcome, Request, RequestStream, StreamFailure, StreamId};
+use crate::rpc::{new_request, requests};
+use crate::silence::with_progress;
 
-/// With so many attempts in flight, a client opens a stream. Occasional callers keep none open.
-const OPENS_AT: usize = 8;
-/// With so many, they wait for a stream that is opening. A burst of calls could keep the gateway from getting to it.
-const WAITS_AT: usize = 32;
-/// A larger request is sent as a call: others on the stream would have to wait for it.
-pub(crate) const REQUEST_BYTES_MAX: usize = 64 << 10;
-/// If a stream fails before it has had a result, the next begins no sooner than this long after it began.
-/// A proxy may pass no streams at all.
-const PAUSE: Duration = Duration::from_secs(5);
+/// A larger request takes a stream on a connection of its own, since others would wait for it.
+pub(crate) const SMALL_BYTES_MAX: usize = 64 << 10;
 
-/// The outcome of a request; `None` if nothing was done and it should be sent as a call.
-type Outcome = Option<Result<Streamed, Status>>;
-type Caller = oneshot::Sender<Outcome>;
-type Authorization = MetadataValue<Ascii>;
+/// All lanes of a client, by offset: how many gateways have turned a call away.
+pub(crate) struct Lanes(Vec<LanesAtOffset>);
 
-/// The requests that share one connection to a gateway.
-#[derive(Debug, Default)]
-pub(crate) struct SharedStream(Mutex<Streams>);
-
-/// A stream that is in neither field serves the requests that it has, until it is idle.
-#[derive(Debug, Default)]
-struct Streams {
-    /// Takes new requests.
-    current: Option<Arc<OneStream>>,
-    /// Replaces `current` once it is open.
-    successor: Option<Arc<OneStream>>,
-    paused_until: Option<Instant>,
+struct LanesAtOffset {
+    /// One for each connection for calls.
+    small: Vec<Arc<SharedLane>>,
+    large: Arc<SharedLane>,
 }
 
-impl Streams {
-    /// The stream for an attempt, or `None` for a call. `in_flight` includes that attempt.
-    fn choose(
-        &mut self,
-        token: Option<&Authorization>,
-        in_flight: usize,
-        now: Instant,
-        open: impl FnOnce() -> Arc<OneStream>,
-    ) -> Option<Arc<OneStream>> {
-        if let Some(successor) = self.successor.take_if(|stream| stream.state.lock().is_open()) {
-            self.current = Some(successor);
-        }
-        for slot in [&mut self.current, &mut self.successor] {
-            slot.take_if(|stream| stream.token.as_ref() != token || !stream.state.lock().takes_requests());
-        }
-        let is_due = self.current.as_ref().is_none_or(|current| now >= current.replace_at);
-        if is_due && self.successor.is_none() {
-            if in_flight >= OPENS_AT && self.paused_until.is_none_or(|until| now >= until) {
-                self.successor = Some(open());
-            } else {
-                self.current = None;
-            }
-        }
-        self.current.as_ref().or(self.successor.as_ref().filter(|_| in_flight >= WAITS_AT)).cloned()
-    }
-
-    /// A result of a retired stream counts too. Otherwise no new stream would last where every request is slow.
-    fn end_silence(&self) {
-        for stream in [&self.current, &self.successor].into_iter().flatten() {
-            stream.state.lock().end_silence();
-        }
+impl std::fmt::Debug for Lanes {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Lanes").finish_non_exhaustive()
     }
 }
 
-impl SharedStream {
-    /// Makes one attempt of this call on the shared stream. `None` if nothing was done and it should be sent as a call
-    /// of its own.
-    pub(crate) async fn send<M: Streamable>(
+impl Lanes {
+    /// Opens nothing yet. Streams run in the present runtime, as the client's connections do.
+    pub(crate) fn new(gateways: &Arc<Gateways>, credentials: &Credentials, silence_max: Duration) -> Self {
+        let lane = |offset, route| {
+            Arc::new_cyclic(|lane| {
+                let io = LaneIo {
+                    lane: Weak::clone(lane),
+                    gateways: Arc::clone(gateways),
+                    credentials: credentials.clone(),
+                    runtime: Handle::current(),
+                    offset,
+                    route,
+                    streams: BTreeMap::new(),
+                };
+                let state = Mutex::new(Lane::new(io, silence_max));
+                SharedLane { state, is_ticking: AtomicBool::new(false), runtime: Handle::current() }
+            })
+        };
+        let at_offset = |offset| LanesAtOffset {
+            small: gateways.call_routes().map(|route| lane(offset, route)).collect(),
+            large: lane(offset, Route::LARGE_WRITES),
+        };
+        Self((0..gateways.count()).map(at_offset).collect())
+    }
+
+    /// The lane of a request of this size, whose home is so many gateways after the current one.
+    pub(crate) fn select(&self, route: Route, offset: usize, bytes: usize) -> &Arc<SharedLane> {
+        let LanesAtOffset { small, large } = &self.0[offset % self.0.len()];
+        if bytes > SMALL_BYTES_MAX { large } else { &small[route.connection % small.len()] }
+    }
+}
+
+pub(crate) struct SharedLane {
+    state: Mutex<Lane<LaneIo>>,
+    /// It changes only while `state` is locked.
+    is_ticking: AtomicBool,
+    runtime: Handle,
+}
+
+impl SharedLane {
+    /// Makes one attempt on a stream. If the caller leaves while the request may be applied, this sets `doubt`.
+    pub(crate) async fn exchange(
         self: &Arc<Self>,
-        channel: &Channel,
-        request: &Request<M>,
-    ) -> Option<Result<M::Response, Status>> {
-        let AttemptContext { timeout, sharing_with } = *request.extensions().get()?;
-        let others = sharing_with.filter(|_| request.get_ref().encoded_len() <= REQUEST_BYTES_MAX)?;
-        let token = request.metadata().get("authorization");
-        let now = Instant::now();
-        let open =
-            || self.open(channel, token, request.metadata().contains_key(evenkeel_protocol::RESTORE), now);
-        let stream = self.0.lock().choose(token, others + 1, now, open)?;
-
-        let (caller, outcome) = oneshot::channel();
-        let streamed = request.get_ref().clone().into_streamed();
-        let tag = stream.state.lock().add(streamed, caller, now, timeout)?;
-        stream.sender.wake();
-        let waiting = AbandonOnDrop { stream: &stream, tag };
-        let outcome = outcome.await;
-        std::mem::forget(waiting);
-
-        match outcome.unwrap_or_else(|_| Some(Err(lost())))? {
-            Ok(Streamed::TooLarge(_)) => None,
-            Ok(Streamed::Error(error)) => Some(Err(status_of_write(error, M::FIELD_PREFIX))),
-            Ok(streamed) => Some(M::response(streamed).ok_or_else(without_result)),
-            Err(status) => Some(Err(status)),
+        message: Arc<StreamedRequest>,
+        bytes: usize,
+        began: Instant,
+        deadline: Instant,
+        doubt: &AtomicBool,
+    ) -> Outcome {
+        let (request, outcome) = Request::new(message, bytes, began, deadline);
+        let tag = self.lock_and_tick().enqueue(request, began);
+        let mut waiting = Waiting { lane: self, tag: Some(tag), outcome, doubt };
+        if let Ok(Ok(outcome)) = timeout_at(deadline, &mut waiting.outcome).await {
+            waiting.tag = None;
+            return outcome;
         }
+        waiting.give_up()
     }
 
-    fn open(
-        self: &Arc<Self>,
-        channel: &Channel,
-        token: Option<&Authorization>,
-        is_restore: bool,
-        now: Instant,
-    ) -> Arc<OneStream> {
-        let stream = Arc::new(OneStream::new(token, now));
-        let mut request = new_request(Outgoing(Arc::clone(&stream)));
-        // The deadline is not copied: it belongs to one call.
-        if let Some(token) = token {
-            request.metadata_mut().insert("authorization", token.clone());
-        }
-        if is_restore {
-            request.metadata_mut().insert(evenkeel_protocol::RESTORE, 1.into());
-        }
-        request.metadata_mut().insert(OPTIONAL_STREAM, MetadataValue::from_static("true"));
-        let driver = Driver { shared: Arc::clone(self), stream: Arc::clone(&stream) };
-        tokio::spawn(driver.run(channel.clone(), request));
-        stream
-    }
-}
-
-#[derive(Debug)]
-struct OneStream {
-    /// What it was opened with.
-    token: Option<Authorization>,
-    replace_at: Instant,
-    state: Mutex<RequestStream<Caller>>,
-    /// Wakes the connection when there is more to send.
-    sender: AtomicWaker,
-}
-
-impl OneStream {
-    fn new(token: Option<&Authorization>, now: Instant) -> Self {
-        Self {
-            token: token.cloned(),
-            replace_at: now + review_interval(),
-            state: Mutex::new(RequestStream::new()),
-            sender: AtomicWaker::new(),
-        }
+    /// As [`Lane::replace`].
+    pub(crate) fn replace(&self, stream: StreamId) {
+        self.state.lock().replace(stream, Instant::now());
     }
 
-    /// Returns the responses that somebody is waiting for.
-    fn receive(&self, message: StreamedResponses) -> Vec<(Caller, StreamedResponse)> {
+    /// Watches for silence on behalf of a single call, until the result is dropped.
+    pub(crate) fn watch_for_single(self: &Arc<Self>) -> SingleCall<'_> {
+        self.lock_and_tick().begin_single();
+        SingleCall { lane: self, succeeded_after: None }
+    }
+
+    /// Also gives the lane its ticks, for as long as it needs them.
+    fn lock_and_tick(self: &Arc<Self>) -> MutexGuard<'_, Lane<LaneIo>> {
+        let state = self.state.lock();
+        if !self.is_ticking.swap(true, Relaxed) {
+            let lane = Arc::downgrade(self);
+            self.runtime.spawn(async move {
+                sleep(TICK).await;
+                while lane.upgrade().is_some_and(|lane| lane.tick()) {
+                    sleep(TICK).await;
+                }
+            });
+        }
+        state
+    }
+
+    fn tick(&self) -> bool {
         let mut state = self.state.lock();
-        let was_open = state.is_open();
-        let awaited = state.receive(message.responses);
-        drop(state);
-        if !was_open {
-            self.sender.wake();
-        }
-        awaited
-    }
-
-    /// Completes the requests that were sent with `status`. The others become calls.
-    fn end(&self, status: &Status) {
-        let Unanswered { sent, unsent } = self.state.lock().end();
-        self.sender.wake();
-        for caller in sent {
-            let _ = caller.send(Some(Err(status.clone())));
-        }
-        for caller in unsent {
-            let _ = caller.send(None);
-        }
+        let needs_more = state.tick(Instant::now());
+        self.is_ticking.store(needs_more, Relaxed);
+        needs_more
     }
 }
 
 /// A caller's wait for a request.
-struct AbandonOnDrop<'a> {
-    stream: &'a OneStream,
-    tag: u64,
+struct Waiting<'a> {
+    lane: &'a SharedLane,
+    /// `None` once the caller has the outcome.
+    tag: Option<u64>,
+    outcome: oneshot::Receiver<Outcome>,
+    doubt: &'a AtomicBool,
 }
 
-impl Drop for AbandonOnDrop<'_> {
-    fn drop(&mut self) {
-        self.stream.state.lock().abandon(self.tag);
-        self.stream.sender.wake();
+impl Waiting<'_> {
+    fn give_up(&mut self) -> Outcome {
+        if let Some(tag) = self.tag.take() {
+            self.lane.state.lock().abandon(tag, Instant::now());
+        }
+        // The lane has sent an outcome by now. Without one, nothing would be known.
+        self.outcome.try_recv().unwrap_or(Outcome { exit: Exit::Unanswered, sends: 1, was_lost: true })
     }
 }
 
-/// What the stream sends, for its connection to poll.
-struct Outgoing(Arc<OneStream>);
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        if self.tag.is_some() {
+            let Outcome { exit, was_lost, .. } = self.give_up();
+            self.doubt.fetch_or(was_lost || matches!(exit, Exit::Response { .. }), Relaxed);
+        }
+    }
+}
+
+/// A single call for which a lane watches.
+pub(crate) struct SingleCall<'a> {
+    lane: &'a SharedLane,
+    succeeded_after: Option<Duration>,
+}
+
+impl SingleCall<'_> {
+    pub(crate) fn succeeded_after(mut self, took: Duration) {
+        self.succeeded_after = Some(took);
+    }
+}
+
+impl Drop for SingleCall<'_> {
+    fn drop(&mut self) {
+        self.lane.state.lock().end_single(self.succeeded_after);
+    }
+}
+
+/// Performs the effects of one lane.
+struct LaneIo {
+    lane: Weak<SharedLane>,
+    gateways: Arc<Gateways>,
+    credentials: Credentials,
+    runtime: Handle,
+    /// The lane's home is so many gateways after the client's current one.
+    offset: usize,
+    /// Says which connection it uses at any gateway.
+    route: Route,
+    streams: BTreeMap<StreamId, StreamIo>,
+}
+
+/// Dropping it cancels the stream.
+struct StreamIo {
+    link: Link,
+    /// Whether nothing else uses `link` until it is adopted.
+    has_own_link: bool,
+    /// Wakes the connection, which polls [`Outgoing`].
+    sender: Arc<AtomicWaker>,
+    receiver: JoinHandle<()>,
+}
+
+impl Drop for StreamIo {
+    fn drop(&mut self) {
+        self.receiver.abort();
+        self.sender.wake();
+    }
+}
+
+impl Effects for LaneIo {
+    fn gateways_count(&self) -> usize {
+        self.gateways.count()
+    }
+
+    fn home(&self) -> usize {
+        self.gateways.choice().after_current(self.offset)
+    }
+
+    fn after(&self, gateway: usize) -> usize {
+        self.gateways.choice().after(gateway, 1)
+    }
+
+    fn identity(&self) -> Identity {
+        self.credentials.current()
+    }
+
+    fn open(&mut self, stream: &RequestStream, needs_new_connection: bool) {
+        // A new connection must not end with the runtime of whichever caller has caused it.
+        let _runtime = self.runtime.enter();
+        let route = self.route.at(stream.gateway);
+        let connection = self.gateways.connection(route);
+        let link = if needs_new_connection { connection.new_link() } else { connection.link() };
+        let sender = Arc::<AtomicWaker>::default();
+        let (lane, id) = (Weak::clone(&self.lane), stream.id);
+        let outgoing = Outgoing { lane: Weak::clone(&lane), id, sender: Arc::clone(&sender) };
+        let mut request = with_progress(new_request(outgoing));
+        stream.identity.present(request.metadata_mut());
+        let (gateways, used) = (Arc::clone(&self.gateways), link.clone());
+        let receiver = self.runtime.spawn(async move {
+            let ended = receive(&lane, id, used.channel.clone(), request).await;
+            let status = ended.err().unwrap_or_else(|| Status::unavailable("the gateway ended the stream"));
+            let tls_problem = gateways.tls_failure(route, &used, &status);
+            if retry_advice(&status) != Retry::Never && !is_exhausted(&status) {
+                gateways.search(route);
+            }
+            tracing::debug!(route.gateway, %status, "a stream of requests has ended");
+            if let Some(lane) = lane.upgrade() {
+                let failure = StreamFailure { gateway: route.gateway, status, tls_problem };
+                lane.state.lock().ended(id, &failure, Instant::now());
+            }
+        });
+        self.streams.insert(id, StreamIo { link, has_own_link: needs_new_connection, sender, receiver });
+    }
+
+    fn wake(&self, stream: StreamId) {
+        if let Some(io) = self.streams.get(&stream) {
+            io.sender.wake();
+        }
+    }
+
+    fn adopt(&mut self, stream: &RequestStream) {
+        if let Some(io) = self.streams.get(&stream.id).filter(|io| io.has_own_link) {
+            self.gateways.connection(self.route.at(stream.gateway)).replace(io.link.clone());
+        }
+        if self.offset == 0 {
+            self.gateways.choice().adopt(stream.gateway);
+        }
+    }
+
+    fn declare_silent(&mut self, stream: &RequestStream) {
+        if let Some(io) = self.streams.get(&stream.id) {
+            self.gateways.declare_silent(self.route.at(stream.gateway), &io.link);
+        }
+    }
+
+    fn close(&mut self, stream: StreamId) {
+        self.streams.remove(&stream);
+    }
+}
+
+/// Opens a stream, and hands out its responses until it ends. tonic delivers every message before the status.
+async fn receive(
+    lane: &Weak<SharedLane>,
+    id: StreamId,
+    channel: Channel,
+    request: tonic::Request<Outgoing>,
+) -> Result<(), Status> {
+    let mut responses = requests(channel).stream(request).await?.into_inner();
+    while let Some(message) = responses.message().await?
+        && let Some(lane) = lane.upgrade()
+    {
+        lane.state.lock().received(id, message, Instant::now());
+    }
+    Ok(())
+}
+
+/// What a stream sends. Its connection polls it as fast as flow control allows.
+struct Outgoing {
+    lane: Weak<SharedLane>,
+    id: StreamId,
+    sender: Arc<AtomicWaker>,
+}
 
 impl Stream for Outgoing {
     type Item = StreamedRequests;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<StreamedRequests>> {
-        self.0.sender.register(cx.waker());
-        let mut state = self.0.state.lock();
-        let refuse = |caller: Caller| drop(caller.send(Some(Err(waited_too_long()))));
-        match state.next_message(Instant::now(), refuse) {
-            Some(message) => Poll::Ready(Some(message)),
-            None if state.is_over() => Poll::Ready(None),
-            None => Poll::Pending,
+        self.sender.register(cx.waker());
+        match self.lane.upgrade().and_then(|lane| lane.state.lock().take(self.id, Instant::now())) {
+            Some(requests) if requests.is_empty() => Poll::Pending,
+            requests => Poll::Ready(requests.map(|requests| StreamedRequests { requests })),
         }
-    }
-}
-
-/// Reads the gateway's responses. Ends the stream when dropped, since its runtime may end before those of
-/// other callers.
-struct Driver {
-    shared: Arc<SharedStream>,
-    stream: Arc<OneStream>,
-}
-
-impl Drop for Driver {
-    fn drop(&mut self) {
-        self.stream.end(&lost());
-    }
-}
-
-impl Driver {
-    async fn run(self, channel: Channel, request: Request<Outgoing>) {
-        let began = Instant::now();
-        let mut had_result = false;
-        let failure = tokio::select! {
-            biased;
-            ended = self.read(channel, request, &mut had_result) => ended.err().unwrap_or_else(lost),
-            ending = self.supervise() => match ending {
-                Ending::Idle => return,
-                Ending::NeverOpened => lost(),
-            },
-        };
-        if !had_result {
-            let mut streams = self.shared.0.lock();
-            streams.paused_until = streams.paused_until.max(Some(began + PAUSE));
-        }
-        self.stream.end(&failure);
-    }
-
-    async fn read(
-        &self,
-        channel: Channel,
-        request: Request<Outgoing>,
-        had_result: &mut bool,
-    ) -> Result<(), Status> {
-        let mut responses = requests(channel).stream(request).await?.into_inner();
-        while let Some(message) = responses.message().await? {
-            let awaited = self.stream.receive(message);
-            if awaited.iter().any(|(_, response)| is_result(response)) {
-                *had_result = true;
-                self.shared.0.lock().end_silence();
-            }
-            for (caller, response) in awaited {
-                // The caller may have stopped waiting for it.
-                let _ = caller.send(Some(response.result.ok_or_else(without_result)));
-            }
-        }
-        Ok(())
-    }
-
-    async fn supervise(&self) -> Ending {
-        loop {
-            sleep(TICK).await;
-            if let Some(ending) = self.stream.state.lock().tick() {
-                return ending;
-            }
-        }
-    }
-}
-
-fn lost() -> Status {
-    Status::unavailable("the gateway ended its stream of requests")
-}
-
-fn without_result() -> Status {
-    Status::internal("a response on the stream lacks its result")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Later than any stream is replaced.
-    const OLD: Duration = Duration::from_secs(21);
-
-    fn choose(streams: &mut Streams, in_flight: usize, now: Instant) -> Option<*const OneStream> {
-        streams.choose(None, in_flight, now, || Arc::new(OneStream::new(None, now))).as_ref().map(Arc::as_ptr)
-    }
-
-    fn open_successor(streams: &Streams) -> Arc<OneStream> {
-        let successor = streams.successor.clone().unwrap();
-        successor.receive(StreamedResponses::default());
-        successor
-    }
-
-    #[test]
-    fn only_a_burst_waits_for_a_stream_that_is_opening() {
-        let mut streams = Streams::default();
-        let now = Instant::now();
-        assert!(choose(&mut streams, OPENS_AT - 1, now).is_none() && streams.successor.is_none());
-        assert!(choose(&mut streams, WAITS_AT - 1, now).is_none() && streams.successor.is_some());
-        assert!(choose(&mut streams, WAITS_AT, now).is_some());
-        let stream = open_successor(&streams);
-        assert_eq!(choose(&mut streams, 1, now), Some(Arc::as_ptr(&stream)));
-    }
-
-    #[test]
-    fn an_old_stream_serves_until_its_successor_is_open() {
-        let mut streams = Streams::default();
-        let now = Instant::now();
-        choose(&mut streams, OPENS_AT, now);
-        let first = open_successor(&streams);
-        assert_eq!(choose(&mut streams, OPENS_AT, now + OLD), Some(Arc::as_ptr(&first)));
-        let second = open_successor(&streams);
-        assert_eq!(choose(&mut streams, OPENS_AT, now + OLD), Some(Arc::as_ptr(&second)));
-        assert_eq!(choose(&mut streams, 1, now + 2 * OLD), None, "a quiet client opens no successor");
     }
 }

@@ -6,9 +6,22 @@ use evenkeel_protocol::v1::{
 use evenkeel_protocol::v2::{BatchPut, GetResponse};
 use evenkeel_protocol::v3::batch_operation::Operation;
 use evenkeel_protocol::v3::streamed_response::Result as Streamed;
-use evenkeel_protocol::v3::{StreamedRequest, WriteRequest, WriteResponse};
+use evenkeel_protocol::v3::{BatchOperation, StreamedRequest, WriteRequest, WriteResponse};
+use futures::future::BoxFuture;
+use tonic::transport::Channel;
+use tonic::{Request, Response, Status};
 
 use crate::error::ONLY_OPERATION;
+use crate::rpc::{records, records_v2, records_v3};
+
+/// A larger batch is a single call. It may exceed the gateway's limit for a message, which would end a stream.
+const STREAMED_OPERATIONS_MAX: usize = 100_000;
+
+type Single<T> = BoxFuture<'static, Result<Response<T>, Status>>;
+
+pub(crate) fn takes_lock(operations: &[BatchOperation]) -> bool {
+    operations.iter().any(|given| matches!(given.operation, Some(Operation::Lock(_))))
+}
 
 /// The request of a call.
 pub(crate) trait Streamable: Clone + prost::Message {
@@ -16,6 +29,11 @@ pub(crate) trait Streamable: Clone + prost::Message {
     /// What the call's errors leave out of the names of fields.
     const FIELD_PREFIX: &str = "";
 
+    fn may_share(&self) -> bool {
+        true
+    }
+    /// Makes one attempt as a single call.
+    fn call(channel: Channel, request: Request<Self>) -> Single<Self::Response>;
     fn into_streamed(self) -> StreamedRequest;
     /// `None` if it is of the wrong kind.
     fn response(streamed: Streamed) -> Option<Self::Response>;
@@ -23,6 +41,10 @@ pub(crate) trait Streamable: Clone + prost::Message {
 
 impl Streamable for GetRequest {
     type Response = GetResponse;
+
+    fn call(channel: Channel, request: Request<Self>) -> Single<Self::Response> {
+        Box::pin(async move { records_v2(channel).get(request).await })
+    }
 
     fn into_streamed(self) -> StreamedRequest {
         StreamedRequest { get: Some(self), ..Default::default() }
@@ -35,6 +57,15 @@ impl Streamable for GetRequest {
 
 impl Streamable for WriteRequest {
     type Response = WriteResponse;
+
+    /// A lock must not wait behind other requests.
+    fn may_share(&self) -> bool {
+        self.operations.len() <= STREAMED_OPERATIONS_MAX && !takes_lock(&self.operations)
+    }
+
+    fn call(channel: Channel, request: Request<Self>) -> Single<Self::Response> {
+        Box::pin(async move { records_v3(channel).write(request).await })
+    }
 
     fn into_streamed(self) -> StreamedRequest {
         let Self { operations, request_id, fence } = self;
@@ -49,6 +80,10 @@ impl Streamable for WriteRequest {
 impl Streamable for PutRequest {
     type Response = PutResponse;
     const FIELD_PREFIX: &str = ONLY_OPERATION;
+
+    fn call(channel: Channel, request: Request<Self>) -> Single<Self::Response> {
+        Box::pin(async move { records(channel).put(request).await })
+    }
 
     fn into_streamed(self) -> StreamedRequest {
         let Self { key, value, precondition, request_id } = self;
@@ -66,6 +101,10 @@ impl Streamable for PutRequest {
 impl Streamable for DeleteRequest {
     type Response = DeleteResponse;
     const FIELD_PREFIX: &str = ONLY_OPERATION;
+
+    fn call(channel: Channel, request: Request<Self>) -> Single<Self::Response> {
+        Box::pin(async move { records(channel).delete(request).await })
+    }
 
     fn into_streamed(self) -> StreamedRequest {
         let Self { key, precondition, request_id } = self;

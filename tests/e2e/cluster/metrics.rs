@@ -15,8 +15,7 @@ async fn counters_and_indexes_match_the_writes() {
         .broker("raft.lease", RELAXED_LEASE)
         .gateway("routing.park_timeout", RELAXED_PARK_TIMEOUT);
     let cluster = Cluster::start_balanced(spec).await;
-    // Not through the client, which repeats writes that take long: they take effect once, but add another
-    // entry.
+    // Not through the client, which may repeat a write: that takes effect once, but adds another entry.
     let mut records = cluster.records();
     let mut put = async |key: &'static str, value: Vec<u8>| {
         let request = PutRequest { key: key.into(), value: value.into(), ..Default::default() };

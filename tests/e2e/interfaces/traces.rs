@@ -142,12 +142,8 @@ async fn each_streamed_write_has_its_own_trace() {
     let client = cluster.client();
     const NAME: &str = "evenkeel.v3.Requests/Stream write";
     let of_stream = || collector.spans().into_iter().find(|span| span.name == NAME);
-    wait_until("the write's own span", async || {
-        // They are calls until the stream is open.
-        futures::future::try_join_all((0..12).map(|n| client.put(format!("k{n}"), "1", None))).await.unwrap();
-        of_stream().map(drop).ok_or("none".to_owned())
-    })
-    .await;
+    client.put("k", "1", None).await.unwrap();
+    wait_until("the write's own span", async || of_stream().map(drop).ok_or("none".to_owned())).await;
     let trace = of_stream().unwrap().trace_id;
     let spans = spans(&collector, &trace, 4).await;
     assert!(is_one_write(&spans, "", NAME), "{spans:#?}");

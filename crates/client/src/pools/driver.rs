@@ -28,8 +28,8 @@ use crate::call::Core;
 use crate::client::Client;
 use crate::connection::Link;
 use crate::error::ClientError;
-use crate::lanes::fresh_id;
 use crate::lease_clock;
+use crate::request_ids::fresh_id;
 use crate::rpc::{pools, without_deadline};
 
 /// How long one request waits for a new assignment.

@@ -39,12 +39,12 @@ pub enum Behaviour {
     AnswerAndBreak { answered: usize, read: usize },
     /// Answers its first check, and then nothing.
     Silent,
-    /// Answers everything, each message after this delay. Messages do not wait for each other.
+    /// Answers everything, each message after this delay, and shows progress. Messages do not wait for each other.
     Late(Duration),
     /// Answers this many writes with this error, then the others normally.
     Refuse(usize, WriteError),
     /// Does not open the stream.
-    Deny(Code),
+    Deny(Status),
     /// Does not even say whether it opens the stream.
     Ignore,
 }
@@ -53,14 +53,16 @@ pub enum Behaviour {
 #[derive(Clone, Default)]
 pub struct Gateway {
     pub behaviours: Arc<Mutex<VecDeque<Behaviour>>>,
+    /// The ids of the writes that have come on streams.
     pub received: Arc<Mutex<Vec<RequestId>>>,
     pub applied: Arc<Mutex<BTreeSet<(u64, u64)>>>,
     /// Those with writes.
     pub messages: Arc<Mutex<usize>>,
     /// The tags of the requests that were withdrawn.
     pub withdrawn: Arc<Mutex<Vec<u64>>>,
-    /// The results of the next puts.
+    /// The results of the next writes. On a stream, one that is not a gateway's ends the stream.
     pub failures: Arc<Mutex<VecDeque<Status>>>,
+    /// Those that were single calls.
     pub puts: Arc<Mutex<Vec<PutRequest>>>,
     pub watches: Arc<Mutex<Vec<v3::WatchRequest>>>,
     /// A script for each watch of records, in the order in which they are opened.
@@ -93,11 +95,27 @@ impl Gateway {
         address
     }
 
-    fn written(&self, write: &v3::StreamedRequest) -> Streamed {
+    /// How many attempts of writes it has got.
+    pub fn writes(&self) -> usize {
+        self.puts.lock().len() + self.received.lock().len()
+    }
+
+    fn written(&self, write: &v3::StreamedRequest) -> Result<Streamed, Status> {
+        if let Some(status) = self.failures.lock().pop_front() {
+            let Some(info) = status.get_details_error_info() else { return Err(status) };
+            let retry_after = status.get_details_retry_info().and_then(|info| info.retry_delay);
+            return Ok(Streamed::Error(WriteError {
+                code: status.code().into(),
+                message: status.message().to_owned(),
+                reason: info.reason,
+                retry_after_ms: retry_after.map(|after| after.as_millis() as u32),
+                ..WriteError::default()
+            }));
+        }
         let RequestId { client_id, sequence } = write.request_id.unwrap();
         self.applied.lock().insert((client_id, sequence));
-        let results = vec![v3::OperationResult::default(); write.operations.len()];
-        Streamed::Written(v3::WriteResponse { results, ..Default::default() })
+        let results = vec![v3::OperationResult { version: 1, ..Default::default() }; write.operations.len()];
+        Ok(Streamed::Written(v3::WriteResponse { results, ..Default::default() }))
     }
 }
 
@@ -106,18 +124,20 @@ pub async fn pair(options: impl FnOnce(Options) -> Options) -> (Client, [Gateway
     let mut gateways: [Gateway; 2] = Default::default();
     let addresses = [gateways[0].serve().await, gateways[1].serve().await];
     let client = Client::new(options(Options::new(addresses))).unwrap();
-    // Repeats the probe until one needs no retry: on a busy machine, an attempt may time out and reach both.
+    // Repeats the probe until one reaches a single gateway: on a busy machine, a stream may seem silent.
     for _ in 0..100 {
-        let retries = client.retries();
-        let key = format!("probe {retries}");
-        client.put(key.clone(), "", None).await.unwrap();
-        if client.retries() == retries {
-            gateways.sort_by_key(|gateway| gateway.puts.lock().iter().all(|put| put.key != key));
-            gateways.iter().for_each(|gateway| gateway.puts.lock().clear());
+        client.put("probe", "", None).await.unwrap();
+        gateways.sort_by_key(|gateway| gateway.writes() == 0);
+        let is_clear = gateways[1].writes() == 0;
+        for gateway in &gateways {
+            gateway.puts.lock().clear();
+            gateway.received.lock().clear();
+        }
+        if is_clear {
             return (client, gateways);
         }
     }
-    panic!("the client has retried every probe");
+    panic!("every probe has reached both gateways");
 }
 
 type Stream_<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -134,8 +154,8 @@ impl v3::requests_server::Requests for Gateway {
         let header = request.metadata().get("authorization");
         *self.authorization.lock() = header.map(|value| value.to_str().unwrap().to_owned());
         let manner = self.behaviours.lock().pop_front();
-        if let Some(Behaviour::Deny(code)) = manner {
-            return Err(refusal(code, "denied"));
+        if let Some(Behaviour::Deny(status)) = manner {
+            return Err(status);
         }
         if let Some(Behaviour::Ignore) = manner {
             return std::future::pending().await;
@@ -158,7 +178,6 @@ impl v3::requests_server::Requests for Gateway {
                     |empty: &v3::StreamedRequest| v3::StreamedResponse { tag: empty.tag, result: None };
                 results.extend(empties.iter().map(answer));
             }
-            // A stream must open within a second.
             let delay = if writes.is_empty() { Duration::ZERO } else { delay };
             for write in &writes {
                 seen += 1;
@@ -166,7 +185,7 @@ impl v3::requests_server::Requests for Gateway {
                     Some(Behaviour::AnswerAndBreak { answered, .. }) if seen > *answered => continue,
                     Some(Behaviour::Silent) => continue,
                     Some(Behaviour::Refuse(count, error)) if seen <= *count => Streamed::Error(error.clone()),
-                    _ => gateway.written(write),
+                    _ => gateway.written(write)?,
                 };
                 results.push(v3::StreamedResponse { tag: write.tag, result: Some(result) });
             }
@@ -186,7 +205,15 @@ impl v3::requests_server::Requests for Gateway {
         });
         let is_worth_sending =
             |message: &v3::StreamedResponses| std::future::ready(!message.responses.is_empty());
-        Ok(Response::new(Box::pin(responses.buffer_unordered(at_once).try_filter(is_worth_sending))))
+        let responses = responses.buffer_unordered(at_once).try_filter(is_worth_sending);
+        if delay.is_zero() {
+            return Ok(Response::new(Box::pin(responses)));
+        }
+        let progress = futures::stream::repeat(()).then(|()| async {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            Ok(v3::StreamedResponses::default())
+        });
+        Ok(Response::new(Box::pin(futures::stream::select(responses, progress))))
     }
 }
 

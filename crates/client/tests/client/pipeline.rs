@@ -28,10 +28,10 @@ async fn concurrent_writes_share_messages_whatever_the_clients_options() {
     let written = join_all((0..640).map(|n| pipeline.put(format!("k{n}"), "v", None))).await;
     assert!(written.iter().all(Result::is_ok));
     let (calls, messages) = (gateway.puts.lock().len(), *gateway.messages.lock());
-    assert!(calls + messages < 160, "{calls} calls and {messages} messages");
+    assert!(calls == 0 && messages < 160, "{calls} calls and {messages} messages");
     let ids: BTreeSet<(u64, u64)> = gateway.applied.lock().clone();
-    let lanes: BTreeSet<u64> = ids.iter().map(|(client_id, _)| *client_id).collect();
-    assert_eq!((ids.len(), lanes.len()), (640, 64), "a client id for each write in flight");
+    let client_ids: BTreeSet<u64> = ids.iter().map(|(client_id, _)| *client_id).collect();
+    assert_eq!((ids.len(), client_ids.len()), (640, 64), "a client id for each write in flight");
     assert_eq!(client.retries(), 0);
 }
 
@@ -70,7 +70,7 @@ async fn a_write_goes_on_when_its_handles_are_dropped() {
     drop(pipeline);
     submitted.await.unwrap();
     let is_applied = async {
-        while gateway.puts.lock().is_empty() {
+        while gateway.writes() < 2 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };

@@ -10,7 +10,7 @@ use evenkeel_client::{Client, ClientError, Condition, ListQuery, Options, WatchQ
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
-use crate::fake_gateway::{Gateway, LIST_TIME, pair, refusal};
+use crate::fake_gateway::{Behaviour, Gateway, LIST_TIME, pair, refusal};
 use crate::proxy;
 
 /// For calls that end only when their time is up: long enough for what has to happen before, even on a busy
@@ -20,11 +20,14 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 #[tokio::test]
 async fn a_retry_repeats_the_request_id_and_a_new_request_advances_it() {
     let gateway = Gateway::default();
-    gateway.failures.lock().extend([Status::unavailable("leader moves"), Status::aborted("leader changed")]);
+    gateway
+        .failures
+        .lock()
+        .extend([Status::unavailable("a proxy"), refusal(Code::Aborted, "leader changed")]);
     let client = Client::connect([gateway.serve().await]).await.unwrap();
     client.put("k", "v", Some(Condition::VersionEquals(3))).await.unwrap();
     client.put("k", "v", None).await.unwrap();
-    let ids: Vec<RequestId> = gateway.puts.lock().iter().map(|put| put.request_id.unwrap()).collect();
+    let ids = gateway.received.lock().clone();
     assert_eq!(ids.len(), 4);
     assert!(ids[0] == ids[1] && ids[1] == ids[2], "{ids:?}");
     assert_eq!(ids[3], RequestId { sequence: ids[2].sequence + 1, ..ids[2] });
@@ -82,7 +85,7 @@ async fn an_older_gateway_is_named_with_the_remedy() {
     for status in [with_reason(Code::Unimplemented, "UNKNOWN_METHOD"), Status::unimplemented("")] {
         let gateway = Gateway::default();
         let client = Client::connect([gateway.serve().await]).await.unwrap();
-        gateway.failures.lock().push_back(status.clone());
+        gateway.behaviours.lock().push_back(Behaviour::Deny(status.clone()));
         gateway.streams.lock().push_back(vec![Err(status)]);
         let query = WatchQuery { partition_ids: vec![1], ..WatchQuery::default() };
         for error in [client.put("k", "v", None).await.unwrap_err(), client.watch(query).await.unwrap_err()] {
@@ -105,7 +108,7 @@ async fn an_outcome_that_the_gateway_does_not_know_is_unknown() {
 #[tokio::test]
 async fn failover_works_behind_a_load_balancer() {
     let cut_off = Gateway::default();
-    cut_off.failures.lock().extend(vec![Status::unavailable("no leader"); 1_000]);
+    cut_off.failures.lock().extend(vec![with_reason(Code::Unavailable, "NO_LEADER"); 1_000]);
     let gateways = [Some(cut_off.serve().await), Some(Gateway::default().serve().await)];
     let client = Client::new(Options::new([proxy::leading(gateways).await])).unwrap();
     client.put("k", "v", None).await.unwrap();
@@ -113,8 +116,9 @@ async fn failover_works_behind_a_load_balancer() {
 }
 
 #[tokio::test]
-async fn a_silent_gateway_ends_in_a_deadline_that_says_so() {
+async fn a_single_call_without_a_response_ends_in_a_deadline_that_says_so() {
     let mut options = Options::new([Gateway::default().serve().await]);
+    options.share_streams = false;
     options.call_timeout = CALL_TIMEOUT;
     options.attempt_timeout = Duration::from_millis(50);
     let client = Client::connect_with(options).await.unwrap();
@@ -240,14 +244,15 @@ async fn a_watch_that_its_gateway_gave_up_goes_on_with_another() {
 
 #[tokio::test]
 async fn the_client_follows_a_call_that_leaves_an_overloaded_gateway() {
-    let (client, gateways) = pair(identity).await;
+    // A stream would take some more calls while its successor opens.
+    let (client, gateways) = pair(|options| Options { share_streams: false, ..options }).await;
     let mut details = ErrorDetails::with_error_info("TOO_MANY_IN_FLIGHT", "evenkeel", HashMap::new());
     details.set_retry_info(Some(Duration::ZERO));
     gateways[0].failures.lock().push_back(Status::with_error_details(Code::ResourceExhausted, "", details));
     for _ in 0..4 {
         client.put("k", "v", None).await.unwrap();
     }
-    assert_eq!(gateways.map(|gateway| gateway.puts.lock().len()), [1, 4]);
+    assert_eq!(gateways.map(|gateway| gateway.writes()), [1, 4]);
 }
 
 #[tokio::test]
@@ -262,7 +267,7 @@ async fn a_gateway_that_refuses_a_watch_is_asked_as_before() {
     for _ in &gateways {
         client.put("k", "v", None).await.unwrap();
     }
-    assert_eq!(gateways.each_ref().map(|gateway| gateway.puts.lock().len()), [2, 0]);
+    assert_eq!(gateways.each_ref().map(|gateway| gateway.writes()), [2, 0]);
 }
 
 #[tokio::test]
@@ -270,7 +275,6 @@ async fn a_connection_that_fell_silent_is_replaced() {
     let gateway = Gateway::default().serve().await;
     let mut options = Options::new([proxy::leading([None, None, Some(gateway)]).await]);
     options.attempt_timeout = Duration::from_millis(100);
-    // Connecting takes one deaf connection, the first call the other.
     let client = Client::connect_with(options).await.unwrap();
     assert_eq!(client.put("k", "v", None).await.unwrap().version, 1);
 }

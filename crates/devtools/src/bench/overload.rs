@@ -412,7 +412,7 @@ async fn put(shared: &Shared, number: u64, has_deadline: bool) {
             counts.latencies.0.saturating_record(us);
         }
         Err(error) if has_deadline && error.outcome_is_unknown() => counts.late += 1,
-        // It has waited in the client for other writes.
+        // It has waited in the client, unsent.
         Err(ClientError::DeadlineExceeded { attempts: 0, .. }) => counts.refused += 1,
         Err(error) if error.code() == Some(Code::ResourceExhausted) => counts.refused += 1,
         Err(error) => {

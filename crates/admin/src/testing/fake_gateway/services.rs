@@ -1,6 +1,7 @@
 //! The gRPC services of the fake gateway. It has only the calls that the tested commands make.
 
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use bytes::Bytes;
 use evenkeel_protocol::v1::cluster_server::{Cluster, ClusterServer};
@@ -21,6 +22,7 @@ use super::FakeGateway;
 
 /// Most records on a page of a list.
 const PAGE_RECORDS_MAX: usize = 7;
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 type Reply<T> = Result<Response<T>, Status>;
 type Replies<T> = BoxStream<'static, Result<T, Status>>;
@@ -230,7 +232,12 @@ impl Requests for FakeGateway {
             .map_ok(|message| stream::iter(message.requests).map(Ok::<_, Status>))
             .try_flatten();
         let responses = requests.map_ok(move |request| gateway.clone().respond(request));
-        Ok(Response::new(responses.try_buffer_unordered(usize::MAX).boxed()))
+        // Otherwise a client would send a slow write again, and this gateway would apply it twice.
+        let progress = stream::repeat(()).then(|()| async {
+            tokio::time::sleep(PROGRESS_INTERVAL).await;
+            Ok(v3::StreamedResponses::default())
+        });
+        Ok(Response::new(stream::select(responses.try_buffer_unordered(usize::MAX), progress).boxed()))
     }
 }
 

@@ -1,0 +1,322 @@
+//! A lane of three gateways, with a clock that only its ticks advance.
+
+use std::sync::Arc;
+
+use evenkeel_protocol::v1::{Consistency, GetRequest};
+use evenkeel_protocol::v3::StreamedResponse;
+use tokio::sync::oneshot::Receiver;
+use tonic::{Code, Status};
+
+use super::*;
+use crate::error::status_with;
+use crate::request_stream::Outcome;
+
+const MINUTE: Duration = Duration::from_secs(60);
+const NOTHING: [u64; 0] = [];
+
+/// Streams are numbered from 1.
+#[derive(Default)]
+struct Record {
+    home: usize,
+    identity: Identity,
+    /// The gateway of each stream that the lane has begun.
+    opened: Vec<usize>,
+    on_new_connection: Vec<bool>,
+    silent: Vec<StreamId>,
+}
+
+impl Effects for Record {
+    fn gateways_count(&self) -> usize {
+        3
+    }
+
+    fn home(&self) -> usize {
+        self.home
+    }
+
+    fn after(&self, gateway: usize) -> usize {
+        (gateway + 1) % 3
+    }
+
+    fn identity(&self) -> Identity {
+        self.identity.clone()
+    }
+
+    fn open(&mut self, stream: &RequestStream, needs_new_connection: bool) {
+        self.opened.push(stream.gateway);
+        self.on_new_connection.push(needs_new_connection);
+    }
+
+    fn wake(&self, _: StreamId) {}
+
+    fn adopt(&mut self, stream: &RequestStream) {
+        self.home = stream.gateway;
+    }
+
+    fn declare_silent(&mut self, stream: &RequestStream) {
+        self.silent.push(stream.id);
+    }
+
+    fn close(&mut self, _: StreamId) {}
+}
+
+struct Scene {
+    lane: Lane<Record>,
+    now: Instant,
+    /// Of each request, in the order of their tags.
+    outcomes: Vec<Receiver<Outcome>>,
+}
+
+impl Scene {
+    fn new() -> Self {
+        let lane = Lane::new(Record::default(), Duration::from_secs(2));
+        Self { lane, now: Instant::now(), outcomes: Vec::new() }
+    }
+
+    /// The stream 1 is open, and has served the request 1.
+    fn opened() -> Self {
+        let mut scene = Self::new();
+        scene.get();
+        scene.accept(1);
+        assert_eq!(scene.tags(1), [1]);
+        scene.answer(1, &[1]);
+        scene
+    }
+
+    fn get(&mut self) -> u64 {
+        self.get_with(MINUTE, Consistency::Linearizable)
+    }
+
+    fn get_with(&mut self, timeout: Duration, consistency: Consistency) -> u64 {
+        let get = Some(GetRequest { consistency: consistency.into(), ..Default::default() });
+        let message = Arc::new(StreamedRequest { get, ..Default::default() });
+        let (request, outcome) = Request::new(message, 10, self.now, self.now + timeout);
+        self.outcomes.push(outcome);
+        self.lane.enqueue(request, self.now)
+    }
+
+    fn pass(&mut self, time: Duration) {
+        for _ in 0..time.as_millis() / TICK.as_millis() {
+            self.now += TICK;
+            self.lane.tick(self.now);
+        }
+    }
+
+    /// Answers a stream's first check.
+    fn accept(&mut self, stream: StreamId) {
+        assert_eq!(self.tags(stream), [CHECK_TAG]);
+        self.answer(stream, &[CHECK_TAG]);
+    }
+
+    fn answer(&mut self, stream: StreamId, tags: &[u64]) {
+        self.answer_with_window(stream, tags, 0);
+    }
+
+    fn answer_with_window(&mut self, stream: StreamId, tags: &[u64], window: u32) {
+        let responses = tags.iter().map(|tag| StreamedResponse { tag: *tag, result: None }).collect();
+        self.lane.received(stream, StreamedResponses { responses, window }, self.now);
+    }
+
+    fn end(&mut self, stream: StreamId, status: Status) {
+        let gateway = self.lane.effects.opened[stream as usize - 1];
+        self.lane.ended(stream, &StreamFailure { gateway, status, tls_problem: None }, self.now);
+    }
+
+    /// Those of a stream's next message.
+    fn tags(&mut self, stream: StreamId) -> Vec<u64> {
+        self.lane.take(stream, self.now).unwrap().iter().map(|request| request.tag).collect()
+    }
+
+    fn outcome(&mut self, tag: u64) -> Option<Outcome> {
+        self.outcomes[tag as usize - 1].try_recv().ok()
+    }
+
+    /// How often a request was sent, and whether it is in doubt, if its caller gives up now.
+    fn give_up(&mut self, tag: u64) -> (u32, bool) {
+        self.lane.abandon(tag, self.now);
+        self.outcome(tag).map(|outcome| (outcome.sends, outcome.was_lost)).unwrap()
+    }
+}
+
+#[test]
+fn a_request_is_sent_once_while_its_stream_shows_progress() {
+    let mut scene = Scene::opened();
+    scene.get();
+    assert_eq!(scene.tags(1), [2]);
+    for _ in 0..50 {
+        scene.pass(2 * TICK);
+        scene.answer(1, &[]);
+        assert_eq!(scene.tags(1), NOTHING);
+    }
+    assert_eq!(scene.lane.effects.opened, [0]);
+}
+
+#[test]
+fn a_silent_stream_keeps_its_requests_until_another_has_opened() {
+    let mut scene = Scene::opened();
+    let sent = scene.get();
+    assert_eq!(scene.tags(1), [sent]);
+    scene.pass(SILENCE_MIN);
+    let unsent = scene.get();
+    assert_eq!(scene.tags(1), NOTHING);
+    scene.pass(SILENCE_MIN);
+    assert_eq!(scene.lane.effects.opened, [0, 1, 2, 0]);
+    assert_eq!(scene.lane.effects.on_new_connection, [false, true, true, true]);
+
+    scene.accept(3);
+    assert_eq!(scene.tags(3), [unsent]);
+    scene.answer(3, &[unsent]);
+    scene.pass(OVERTAKEN_MAX);
+    assert_eq!(scene.tags(3), [sent]);
+    scene.answer(3, &[sent]);
+    assert_eq!([sent, unsent].map(|tag| scene.give_up(tag)), [(2, true), (1, false)]);
+    assert_eq!((scene.lane.effects.home, scene.lane.effects.silent[0]), (2, 1));
+}
+
+#[test]
+fn nothing_is_sent_again_if_both_streams_respond_after_a_stall() {
+    let mut scene = Scene::opened();
+    let tag = scene.get();
+    assert_eq!(scene.tags(1), [tag]);
+    scene.pass(Duration::from_secs(4));
+    scene.accept(2);
+    scene.pass(OVERTAKEN_MAX - TICK);
+    scene.answer(1, &[tag]);
+    scene.pass(Duration::from_secs(1));
+    assert_eq!(scene.tags(2), NOTHING);
+    assert_eq!((scene.give_up(tag), scene.lane.streams.len()), ((1, false), 1));
+}
+
+#[test]
+fn impatient_callers_do_not_hide_silence() {
+    let mut scene = Scene::opened();
+    for _ in 0..SILENCE_MIN.as_millis() / TICK.as_millis() {
+        let tag = scene.get();
+        scene.tags(1);
+        scene.pass(TICK);
+        scene.give_up(tag);
+    }
+    assert_eq!(scene.lane.effects.opened, [0, 1]);
+}
+
+#[test]
+fn a_withdrawal_precedes_later_requests() {
+    let mut scene = Scene::opened();
+    let sent = scene.get();
+    assert_eq!(scene.tags(1), [sent]);
+    let (unsent, later) = (scene.get(), scene.get());
+    assert_eq!([sent, unsent].map(|tag| scene.give_up(tag)), [(1, true), (0, false)]);
+    assert_eq!(scene.tags(1), [sent, later]);
+    assert!(scene.lane.streams[0].in_flight() == 1 && scene.lane.queue.is_empty());
+}
+
+#[test]
+fn a_backlog_waits_for_the_window_and_skips_what_is_too_late() {
+    let mut scene = Scene::opened();
+    scene.answer_with_window(1, &[], 2);
+    for seconds in [60, 60, 1, 60, 1] {
+        scene.get_with(Duration::from_secs(seconds), Consistency::Linearizable);
+    }
+    assert_eq!(scene.tags(1), [2, 3]);
+    assert_eq!(scene.tags(1), NOTHING);
+    scene.now += Duration::from_millis(600);
+    scene.answer_with_window(1, &[2, 3], 2);
+    // The last one is as late as the third, but keeps no other waiting.
+    assert_eq!(scene.tags(1), [5, 6]);
+    assert!(scene.outcome(4).is_none(), "it ends at its deadline");
+    assert_eq!(scene.give_up(4), (0, false));
+}
+
+#[test]
+fn a_queue_outlasts_streams_that_fail_and_keeps_its_order() {
+    let mut scene = Scene::opened();
+    let sent = [scene.get(), scene.get()];
+    assert_eq!(scene.tags(1), sent);
+    scene.get();
+    for stream in 1..=4 {
+        scene.end(stream, Status::unavailable("connection refused"));
+    }
+    assert_eq!(scene.lane.effects.opened, [0, 1, 2, 0]);
+    scene.pass(FAILURE_PAUSE_MAX + TICK);
+    scene.accept(5);
+    assert_eq!(scene.tags(5), [2, 3, 4]);
+}
+
+#[test]
+fn only_a_gateways_own_end_rules_out_its_unanswered_requests() {
+    for (status, is_in_doubt) in [
+        (status_with(Code::Unavailable, "STOPPING"), false),
+        (status_with(Code::ResourceExhausted, "ANSWERS_UNTAKEN"), true),
+        (Status::unavailable("a proxy"), true),
+    ] {
+        let mut scene = Scene::opened();
+        let tag = scene.get();
+        scene.tags(1);
+        scene.end(1, status);
+        assert_eq!(scene.give_up(tag), (1, is_in_doubt));
+    }
+}
+
+#[test]
+fn a_stream_that_was_used_gets_a_successor_and_one_that_was_not_is_closed() {
+    let mut scene = Scene::opened();
+    scene.now = scene.lane.streams[0].replace_at;
+    let tag = scene.get();
+    assert_eq!(scene.lane.effects.opened, [0, 0]);
+    assert_eq!(scene.tags(1), [tag]);
+    scene.accept(2);
+    scene.answer(1, &[tag]);
+    scene.pass(Duration::from_secs(20) + TICK);
+    assert_eq!(scene.lane.effects.opened, [0, 0]);
+    assert!(!scene.lane.tick(scene.now));
+}
+
+#[test]
+fn the_stream_checks_the_gateway_for_single_calls() {
+    let mut scene = Scene::opened();
+    scene.lane.begin_single();
+    scene.pass(CHECK_AFTER);
+    assert_eq!(scene.tags(1), [CHECK_TAG]);
+    scene.pass(SILENCE_MIN);
+    scene.accept(2);
+    scene.pass(OVERTAKEN_MAX);
+    assert_eq!(scene.lane.effects.silent, [1]);
+}
+
+#[test]
+fn only_stale_gets_become_calls_at_an_isolated_gateway() {
+    let mut scene = Scene::new();
+    let (other, earlier) = (scene.get(), scene.get_with(MINUTE, Consistency::Stale));
+    scene.end(1, status_with(Code::Unavailable, "NO_LEADER"));
+    let later = scene.get_with(MINUTE, Consistency::Stale);
+    for tag in [earlier, later] {
+        assert!(matches!(scene.outcome(tag).unwrap().exit, Exit::NeedsCall));
+    }
+    assert!(scene.outcome(other).is_none());
+}
+
+#[test]
+fn a_final_refusal_ends_the_queue_unless_the_credentials_have_changed() {
+    let mut scene = Scene::new();
+    let tag = scene.get();
+    scene.lane.effects.identity.token = Some("Bearer new".parse().unwrap());
+    scene.end(1, status_with(Code::Unauthenticated, "UNKNOWN_TOKEN"));
+    assert!(scene.outcome(tag).is_none());
+    scene.end(2, status_with(Code::Unauthenticated, "UNKNOWN_TOKEN"));
+    assert!(matches!(scene.outcome(tag).unwrap().exit, Exit::NoStream(_)));
+}
+
+#[test]
+fn only_a_lone_get_that_was_not_lost_may_have_any_size() {
+    let mut scene = Scene::opened();
+    let any_sizes = |scene: &mut Scene, stream| -> Vec<bool> {
+        scene.lane.take(stream, scene.now).unwrap().iter().map(|request| request.any_size).collect()
+    };
+    scene.get();
+    assert_eq!(any_sizes(&mut scene, 1), [true]);
+    scene.end(1, Status::unavailable("a proxy"));
+    scene.accept(2);
+    assert_eq!(any_sizes(&mut scene, 2), [false]);
+    scene.get();
+    assert_eq!(any_sizes(&mut scene, 2), [false]);
+}
