@@ -14,7 +14,7 @@ const CANCELLING: usize = 11;
 
 /// The scenarios with a mirror, a session of several puts, a name of several addresses, or a client that is stateful or
 /// closed during a call.
-const BEYOND_THE_COMMAND_LINE: usize = 61;
+const BEYOND_THE_COMMAND_LINE: usize = 65;
 
 /// The suite's options for every client but Rust's. The scenarios behind nginx and haproxy mostly test the proxies'
 /// configurations, so only the campaign repeats them for each client. It also puts two gateways behind one address.
