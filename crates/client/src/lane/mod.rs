@@ -74,6 +74,8 @@ pub(crate) struct Lane<E> {
     failures: usize,
     /// Why a stream did not open, unless one has opened since.
     last_failure: Option<StreamFailure>,
+    /// Whether an isolated gateway has refused a stream since the last one began.
+    has_met_isolation: bool,
     /// The single calls that wait.
     singles: usize,
     /// For how long neither they nor a stream have had a response.
@@ -96,6 +98,7 @@ impl<E: Effects> Lane<E> {
             pause: Duration::ZERO,
             failures: 0,
             last_failure: None,
+            has_met_isolation: false,
             singles: 0,
             unheard: Duration::ZERO,
         }
@@ -228,7 +231,9 @@ impl<E: Effects> Lane<E> {
             return;
         }
         let opening = self.streams.iter().filter(|stream| !stream.is_open).count();
-        let has_silent = self.streams.iter().any(|stream| self.is_silent(stream));
+        // An isolated gateway shows no progress although it lives. Its connection looks for a better one, at its own pace.
+        let is_explained = std::mem::take(&mut self.has_met_isolation);
+        let has_silent = !is_explained && self.streams.iter().any(|stream| self.is_silent(stream));
         let silent_current = self.current().filter(|stream| self.is_silent(stream));
         let gateway = match self.passed.or(silent_current.map(|stream| stream.gateway)) {
             Some(passed) => self.effects.after(passed),
@@ -284,6 +289,7 @@ impl<E: Effects> Lane<E> {
         let was_wanted = self.current == Some(id) || !stream.is_open;
         // The refusal of earlier credentials says nothing about those of the calls that wait now.
         let is_refusal = !stream.is_open && stream.identity == self.effects.identity();
+        self.has_met_isolation |= is_refusal && is_isolation(&failure.status);
         self.close(index, !has_answered_all(&failure.status));
         if is_refusal && self.current.is_none() {
             self.refused(failure);

@@ -296,6 +296,20 @@ fn only_stale_gets_become_calls_at_an_isolated_gateway() {
 }
 
 #[test]
+fn a_refusal_by_an_isolated_gateway_spares_the_next_stream_a_new_connection() {
+    let mut scene = Scene::opened();
+    scene.get();
+    scene.tags(1);
+    scene.pass(SILENCE_MIN);
+    scene.end(2, status_with(Code::Unavailable, "NO_LEADER"));
+    scene.pass(SILENCE_MIN - TICK);
+    assert_eq!(scene.lane.effects.on_new_connection, [false, true, false]);
+    // Behind a proxy, the usual connection may lead to another machine, which is really silent.
+    scene.pass(TICK);
+    assert_eq!(scene.lane.effects.on_new_connection, [false, true, false, true]);
+}
+
+#[test]
 fn a_final_refusal_ends_the_queue_unless_the_credentials_have_changed() {
     let mut scene = Scene::new();
     let tag = scene.get();
