@@ -1,7 +1,9 @@
 package evenkeel.client;
 
+import evenkeel.client.RequestIds.Barrier;
+import evenkeel.client.RequestIds.Loan;
+import evenkeel.client.RequestIds.Outcome;
 import evenkeel.v1.PoolsOuterClass.Fence;
-import evenkeel.v1.RecordsOuterClass.RequestId;
 import evenkeel.v3.RecordsOuterClass.OperationResult;
 import evenkeel.v3.RecordsOuterClass.WriteRequest;
 import evenkeel.v3.RecordsOuterClass.WriteResponse;
@@ -9,7 +11,9 @@ import java.util.Arrays;
 import java.util.List;
 import java.util.Optional;
 import java.util.OptionalLong;
+import java.util.Set;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CompletionException;
 import org.jspecify.annotations.Nullable;
 
 /**
@@ -17,16 +21,24 @@ import org.jspecify.annotations.Nullable;
  * most once.
  */
 final class Batch {
+  /** A write that is refused for one of these reasons has reached its partition's log. */
+  private static final Set<String> LOGGED_REFUSALS =
+      Set.of("PRECONDITION_FAILED", "SUPERSEDED", "REQUEST_ID_REUSED");
+
   final Doubt doubt = new Doubt();
   private final Gateways gateways;
   private final @Nullable Fence fence;
   private final List<Operation> operations;
 
   /**
-   * Borrowed for the first attempt. A partition remembers a limited number of client ids, so writes
-   * that still wait in the client must not each take a new one.
+   * Borrowed when it is first sent, unless it must supersede an abandoned write. A partition
+   * remembers a limited number of client ids, so writes that still wait in the client must not each
+   * take a new one.
    */
-  private @Nullable RequestId id;
+  private @Nullable Loan loan;
+
+  /** Whether its partition has seen its id. */
+  private boolean wasLogged;
 
   Batch(Gateways gateways, @Nullable Fence fence, List<Operation> operations) {
     this.gateways = gateways;
@@ -49,12 +61,24 @@ final class Batch {
   }
 
   void finish() {
-    if (id != null) {
-      gateways.returnId(id);
+    if (loan != null) {
+      Outcome unlogged = doubt.exists() ? Outcome.IN_DOUBT : Outcome.NOT_APPLIED;
+      gateways.requestIds.giveBack(
+          loan, wasLogged ? List.of() : writtenKeys(), wasLogged ? Outcome.LOGGED : unlogged);
     }
   }
 
   CompletableFuture<List<Result>> send(long timeout, Caller caller) {
+    if (loan == null && followsAbandonedWrite()) {
+      switch (gateways.requestIds.borrow(writtenKeys(), /* isFresh= */ takesLock())) {
+        case Loan heir -> loan = heir;
+        case Barrier barrier -> {
+          long deadline = Time.now() + timeout;
+          return pass(barrier, timeout, caller)
+              .thenCompose(_ -> send(deadline - Time.now(), caller));
+        }
+      }
+    }
     var request = WriteRequest.newBuilder();
     operations.forEach(operation -> request.addOperations(operation.message()));
     if (fence != null) {
@@ -68,14 +92,56 @@ final class Batch {
     return (onlyReads(operations) ? call : call.writing(doubt))
         .within(timeout)
         .start(caller)
+        .whenComplete((_, error) -> wasLogged |= isLogged(error))
         .thenApply(this::results);
   }
 
+  private List<Bytes> writtenKeys() {
+    return operations.stream()
+        .filter(one -> one.kind != Operation.Kind.GET && one.kind != Operation.Kind.CHECK)
+        .map(one -> one.key)
+        .toList();
+  }
+
+  private boolean followsAbandonedWrite() {
+    RequestIds ids = gateways.requestIds;
+    return ids.hasAbandoned() && writtenKeys().stream().anyMatch(ids::isAbandoned);
+  }
+
+  /** Completes once the barrier's abandoned write can no longer be applied. */
+  private CompletableFuture<Barrier> pass(Barrier barrier, long timeout, Caller caller) {
+    // Whether the condition holds does not matter.
+    WriteRequest check =
+        WriteRequest.newBuilder()
+            .setRequestId(barrier.id().message())
+            .addOperations(Operation.check(barrier.key()).ifPresent().message())
+            .build();
+    return gateways
+        .request(Methods.WRITE, check, () -> check)
+        .within(timeout)
+        .start(caller)
+        .handle(
+            (_, error) -> {
+              if (!isLogged(error)) {
+                throw new CompletionException(Futures.cause(error));
+              }
+              gateways.requestIds.passed(barrier);
+              return barrier;
+            });
+  }
+
+  /** Whether a write has reached its partition's log. The error is null for a success. */
+  private static boolean isLogged(@Nullable Throwable error) {
+    return error == null
+        || (Futures.cause(error) instanceof RefusedException refused
+            && LOGGED_REFUSALS.contains(refused.reason()));
+  }
+
   private WriteRequest identified(WriteRequest.Builder request) {
-    if (id == null) {
-      id = gateways.borrowId(/* isFresh= */ takesLock());
+    if (loan == null) {
+      loan = gateways.requestIds.borrowAny(/* isFresh= */ takesLock());
     }
-    return request.setRequestId(id).build();
+    return request.setRequestId(loan.id().message()).build();
   }
 
   private List<Result> results(WriteResponse response) {

@@ -12,7 +12,7 @@ import org.jspecify.annotations.Nullable;
 /**
  * Makes attempts until one succeeds, Evenkeel refuses, or the deadline passes. Decides the outcome.
  */
-final class Call<T> {
+final class Call<T> implements Attempt.Listener<T> {
   /** A large request gets the time that it takes at this rate. */
   static final int BYTES_PER_MILLI_MIN = 512;
 
@@ -34,22 +34,26 @@ final class Call<T> {
   private boolean isWrite;
   private boolean isLongPoll;
   private Doubt doubt = new Doubt();
-  private @Nullable Admission admission;
 
   private long deadline;
 
   /** The gateway of the first attempt. */
   private int first;
 
-  /** The gateway of the attempt in flight, or of the next one. */
+  /** The gateway of the next attempt. */
   private int target;
 
   private @Nullable Attempt<T> attempt;
 
-  /** The backoff before the next attempt, or its wait for admission. */
+  /** The backoff before the next attempt. */
   private Loop.Timer pause = Loop.Timer.NONE;
 
   private int failures;
+
+  /** The failure that says most about why the call has not succeeded, and where that was. */
+  private @Nullable Failure last;
+
+  private @Nullable Address lastAddress;
 
   /** Where TLS has failed, and why. */
   private Map<Address, String> tlsProblems = Map.of();
@@ -78,7 +82,7 @@ final class Call<T> {
     return this;
   }
 
-  /** How long a silent gateway is awaited at first. It is at most half of the call's time. */
+  /** The timeout of its first single call. It is at most half of the call's time. */
   Call<T> attemptsOf(long millis) {
     attemptTimeout = millis;
     return this;
@@ -89,15 +93,9 @@ final class Call<T> {
     return this;
   }
 
-  /** Its attempts wait at least this long, and do not probe the gateway. */
+  /** Its attempts wait at least this long, even if the gateway seems silent. */
   Call<T> expectingSilence(long millis) {
     silence = millis;
-    return this;
-  }
-
-  /** Each of its attempts counts against the client's bound, and may have to wait. */
-  Call<T> admittedBy(Admission queue) {
-    admission = queue;
     return this;
   }
 
@@ -137,29 +135,20 @@ final class Call<T> {
     if (result.isDone()) {
       return;
     }
-    if (admission == null) {
-      beginAttempt();
-    } else {
-      pause = admission.enter(deadline, this::beginAttempt, this::giveUp);
-    }
-  }
-
-  private void beginAttempt() {
     if (attempt == null) {
-      first = rotation.current();
-      target = first;
+      target = rotation.current();
     }
     // Under load responses are late, and a retry adds to the load. So attempts get longer.
-    long limit = Math.min(Math.max(attemptTimeout, silence), deadline - Time.now());
     var next =
         new Attempt<T>(
-            rotation.addresses.get(target),
+            rotation.addresses,
+            target,
             credentials.current,
-            failures / rotation.addresses.size(),
+            failures,
             /* isBeforeAnyTimeout= */ silence == 0,
-            limit,
-            this::succeeded,
-            this::failed);
+            /* timeout= */ Math.max(attemptTimeout, silence),
+            deadline,
+            this);
     attempt = next;
     try {
       sender.accept(next);
@@ -168,33 +157,29 @@ final class Call<T> {
     }
   }
 
-  private void leaveAdmission() {
-    if (admission != null) {
-      admission.end();
-    }
-  }
-
-  private void succeeded(Attempt<T> ended, T response) {
+  @Override
+  public void succeeded(Attempt<T> ended, T response) {
     assert ended.isSent() : "a lease counts from when its request was sent";
     note(ended, true);
-    rotation.succeeded(first, target, Time.now());
+    rotation.succeeded(failures == 0 ? ended.gateway : first, ended.gateway, Time.now());
     // A gateway ends a long poll with success even if the cluster has no majority.
     if (!isLongPoll) {
       loop.noteSuccess();
     }
-    leaveAdmission();
     result.complete(response);
   }
 
-  private void failed(Attempt<T> ended, Failure failure) {
+  @Override
+  public void failed(Attempt<T> ended, Failure failure) {
     note(ended, !failure.didNothing());
-    if (failure.isVerdict()) {
+    // The refusal of a whole stream judges no request.
+    if (failure.isVerdict() && !ended.isInLane) {
       // A leader that has the request id gives the outcome of an earlier attempt. Other refusals
       // leave that open.
       doubt.since = Time.NEVER;
     }
     if (failure.code() == Status.Code.DEADLINE_EXCEEDED) {
-      silence += Time.now() - ended.began;
+      silence += Math.max(Time.now() - ended.began, 1);
     }
     Futures.on(
         credentials.mayRetry(failure, ended.identity, loop),
@@ -206,14 +191,22 @@ final class Call<T> {
           }
         },
         this::cancel);
-    // Last, so that the attempts that it admits go to the next gateway.
-    leaveAdmission();
   }
 
   private void retry(Failure failure, Attempt<T> ended) {
-    Address address = ended.address;
-    rotation.failed(target, ended.began, Time.now());
-    target = rotation.after(target);
+    Address address = ended.address();
+    if (failures == 0) {
+      first = ended.gateway;
+    }
+    if (!ended.isInLane && rotation.failed(ended.gateway, ended.began, Time.now())) {
+      ended.leave.run();
+    }
+    target = rotation.after(ended.gateway);
+    // An attempt that the deadline has cut short says less than the one before.
+    if (last == null || !failure.isSilence() || deadline - ended.began >= attemptTimeout) {
+      last = failure;
+      lastAddress = address;
+    }
     if (failure.isAboutTls()) {
       tlsProblems = new HashMap<>(tlsProblems);
       tlsProblems.put(address, failure.message());
@@ -228,14 +221,21 @@ final class Call<T> {
     if (Time.now() + delay + ATTEMPT_MILLIS_MIN < deadline) {
       pause = loop.schedule(delay, this::send);
     } else {
-      String message =
-          name + " failed for " + timeout + " ms, last at " + address + ": " + failure.message();
-      if (!failure.isAboutTls() && !tlsProblems.isEmpty()) {
-        var earlier = tlsProblems.entrySet().iterator().next();
-        message += "; at " + earlier.getKey() + ": " + earlier.getValue();
-      }
-      giveUp(failure.isOverload() ? failure.refusal() : new UnavailableException(message));
+      giveUp(outOfTime(requireNonNull(last)));
     }
+  }
+
+  private EvenkeelException outOfTime(Failure failure) {
+    if (failure.isOverload()) {
+      return failure.refusal();
+    }
+    String message =
+        name + " failed for " + timeout + " ms, last at " + lastAddress + ": " + failure.message();
+    if (!failure.isAboutTls() && !tlsProblems.isEmpty()) {
+      var earlier = tlsProblems.entrySet().iterator().next();
+      message += "; at " + earlier.getKey() + ": " + earlier.getValue();
+    }
+    return new UnavailableException(message);
   }
 
   private void cancel(EvenkeelException cause) {
@@ -243,19 +243,18 @@ final class Call<T> {
       attempt.cancel();
       note(attempt, true);
       // Callers that give up before the attempt does would stay with a silent gateway for ever.
-      if (!isLongPoll) {
-        rotation.failed(target, attempt.began, Time.now());
+      if (!isLongPoll && !attempt.isInLane) {
+        rotation.failed(attempt.gateway, attempt.began, Time.now());
       }
-      leaveAdmission();
     }
     pause.cancel();
     giveUp(cause);
   }
 
   private void note(Attempt<T> ended, boolean mayHaveApplied) {
-    wasSent |= ended.isSent();
-    if (isWrite && ended.isSent() && mayHaveApplied) {
-      doubt.add(ended);
+    wasSent |= ended.isSent() || ended.lostAt != Time.NEVER;
+    if (isWrite) {
+      doubt.add(mayHaveApplied ? Math.min(ended.lostAt, ended.sentAt) : ended.lostAt);
     }
   }
 

@@ -287,8 +287,9 @@ public final class Client extends Scope implements AutoCloseable {
     }
 
     /**
-     * How long a response is awaited at first; by default 2 seconds. A call leaves a gateway sooner
-     * if that also leaves a health check unanswered, while another one serves.
+     * How long a single call, such as a renewal, awaits its response at first; by default 2
+     * seconds. It also bounds the silence after which the client looks for another gateway. A get
+     * or a write is not repeated merely because its response is late.
      */
     public Builder attemptTimeout(Duration duration) {
       attemptTimeout = Time.positive("attemptTimeout", duration);

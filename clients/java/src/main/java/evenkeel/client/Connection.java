@@ -11,6 +11,7 @@ import io.grpc.CallOptions;
 import io.grpc.ClientCall;
 import io.grpc.ClientStreamTracer;
 import io.grpc.ConnectivityState;
+import io.grpc.ForwardingClientCallListener.SimpleForwardingClientCallListener;
 import io.grpc.InsecureChannelCredentials;
 import io.grpc.ManagedChannel;
 import io.grpc.Metadata;
@@ -18,8 +19,11 @@ import io.grpc.MethodDescriptor;
 import io.grpc.Status;
 import io.netty.channel.ChannelOption;
 import io.netty.channel.socket.nio.NioSocketChannel;
+import java.util.HashSet;
+import java.util.List;
 import java.util.Map;
 import java.util.Objects;
+import java.util.Set;
 import java.util.function.Consumer;
 import java.util.function.IntConsumer;
 import org.jspecify.annotations.Nullable;
@@ -38,7 +42,7 @@ final class Connection {
       Map.of(
           Methods.JOIN, header("evenkeel-confirms-offers"),
           Methods.WATCH_POOL, header("evenkeel-progress"),
-          Methods.STREAM, header("evenkeel-optional-stream"));
+          Methods.STREAM, header("evenkeel-progress"));
 
   private static final int MESSAGE_BYTES_MAX = 64 << 20;
   private static final int CONNECT_MILLIS = 2_000;
@@ -47,27 +51,29 @@ final class Connection {
   private static final int PING_SECONDS = 10;
 
   /** A connection that is silent for this long is closed, even if no other one works. */
-  static final long DEAD_AFTER_MILLIS = 60_000;
+  private static final long DEAD_AFTER_MILLIS = 60_000;
 
   /**
-   * How old a channel must be before another is tried in its place, if it has failed or if it is
-   * silent.
+   * How old a channel must be before another is tried in its place, if it has failed or if a call
+   * on it has timed out.
    */
   private static final long FAILED_AGE_MIN = 250;
 
-  private static final long SILENT_AGE_MIN = 5_000;
+  private static final long TIMED_OUT_AGE_MIN = 5_000;
 
   final ManagedChannel channel;
   final Search search;
-  final Liveness liveness;
-  final SharedStream sharedStream;
   private final Loop loop;
   private final Address address;
   private final @Nullable Tls tls;
   private final long created = Time.now();
+
+  /** The single calls that end early if a stream finds the gateway silent. */
+  private final Set<Attempt<?>> endingIfSilent = new HashSet<>();
+
   private long lastHeard = -1;
-  private boolean isSilent;
-  private int attemptsInFlight;
+  private boolean hasTimedOut;
+  private int callsInFlight;
   private boolean isClosed;
 
   Connection(Loop loop, Address address, @Nullable Tls tls) {
@@ -89,8 +95,6 @@ final class Connection {
             .disableRetry()
             .build();
     search = new Search(loop, this);
-    liveness = new Liveness(loop, this);
-    sharedStream = new SharedStream(loop, this);
   }
 
   Connection another() {
@@ -167,9 +171,12 @@ final class Connection {
   boolean serves(Credentials.Identity identity) {
     long age = Time.now() - created;
     boolean hasFailed = channel.getState(false) == ConnectivityState.TRANSIENT_FAILURE;
-    return Objects.equals(tls, identity.tls())
-        && !(hasFailed && age > FAILED_AGE_MIN)
-        && !(isSilent && age > SILENT_AGE_MIN && !search.isIsolated());
+    return Objects.equals(tls, identity.tls()) && !(hasFailed && age > FAILED_AGE_MIN);
+  }
+
+  /** Whether a call has timed out, and nothing has responded since that began. */
+  boolean hasTimedOut() {
+    return hasTimedOut && Time.now() - created > TIMED_OUT_AGE_MIN && !search.isIsolated();
   }
 
   /** A caller with a short timeout of its own sees no other failure than its cancellation. */
@@ -181,30 +188,29 @@ final class Connection {
   }
 
   /** Ends an attempt, and notes what its failure says about this connection. */
-  void fail(Attempt<?> attempt, Failure failure) {
+  private void fail(Attempt<?> attempt, Failure failure) {
     failed(failure.code());
-    if (!failure.reason().isEmpty()) {
+    if (failure.isFromEvenkeel()) {
       heard();
-    } else if (failure.code() == Status.Code.DEADLINE_EXCEEDED) {
+    } else if (failure.isSilence()) {
       missedSince(attempt.began);
     }
     attempt.fail(failure);
   }
 
-  /**
-   * Keeps the channel usable until the attempt ends. It may still need a health check, or a single
-   * call in place of its request on a stream.
-   */
-  void holdFor(Attempt<?> attempt) {
-    attemptsInFlight++;
-    attempt.onEnd(
-        () -> {
-          attemptsInFlight--;
-          shutDownIfUnused();
-        });
+  /** Ends the attempt as one that has timed out, if {@link #closeAsSilent} comes first. */
+  void endIfSilent(Attempt<?> attempt) {
+    endingIfSilent.add(attempt);
+    attempt.onEnd(() -> endingIfSilent.remove(attempt));
   }
 
-  /** Attempts in flight and watches finish. */
+  void closeAsSilent() {
+    close();
+    // Not at once, because the lane that has found the silence is still in its step.
+    loop.execute(() -> List.copyOf(endingIfSilent).forEach(Attempt::timeOut));
+  }
+
+  /** Calls in flight and streams finish. */
   void close() {
     isClosed = true;
     search.dropCandidate();
@@ -216,23 +222,14 @@ final class Connection {
   }
 
   private void shutDownIfUnused() {
-    if (isClosed && attemptsInFlight == 0) {
+    if (isClosed && callsInFlight == 0) {
       channel.shutdown();
     }
   }
 
-  boolean isConnected() {
-    return channel.getState(false) == ConnectivityState.READY;
-  }
-
-  boolean wasHeard() {
-    return lastHeard != -1;
-  }
-
   void heard() {
     lastHeard = Time.now();
-    isSilent = false;
-    liveness.heard(lastHeard);
+    hasTimedOut = false;
   }
 
   /**
@@ -240,7 +237,7 @@ final class Connection {
    * connection may help.
    */
   void missedSince(long instant) {
-    isSilent = lastHeard < instant;
+    hasTimedOut = lastHeard < instant;
   }
 
   /** The listener must report the end of the call to {@link #failed}. */
@@ -261,7 +258,17 @@ final class Connection {
       headers.put(PACE, pace.header);
     }
     ClientCall<MessageLite, T> call = channel.newCall(method, options);
-    call.start(listener, headers);
+    call.start(
+        new SimpleForwardingClientCallListener<>(listener) {
+          @Override
+          public void onClose(Status status, Metadata trailers) {
+            callsInFlight--;
+            super.onClose(status, trailers);
+            shutDownIfUnused();
+          }
+        },
+        headers);
+    callsInFlight++;
     return call;
   }
 

@@ -9,7 +9,7 @@ final class Doubt {
     return since != Time.NEVER;
   }
 
-  void add(Attempt<?> attempt) {
-    since = Math.min(since, attempt.sentAt);
+  void add(long sentAt) {
+    since = Math.min(since, sentAt);
   }
 }

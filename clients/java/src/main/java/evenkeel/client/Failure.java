@@ -120,6 +120,21 @@ record Failure(
     return new Failure(code, message, info.getReason(), info.getMetadataMap(), retryAfter);
   }
 
+  /** Whether Evenkeel has responded, rather than a proxy or the connection. */
+  boolean isFromEvenkeel() {
+    return !reason.isEmpty();
+  }
+
+  /** Whether the time has run out without a response. */
+  boolean isSilence() {
+    return !isFromEvenkeel() && code == Status.Code.DEADLINE_EXCEEDED;
+  }
+
+  /** Of a stream, whether its gateway is cut off from the cluster. */
+  boolean isIsolation() {
+    return reason.equals("NO_LEADER");
+  }
+
   boolean isTransient() {
     return reason.isEmpty()
         || retryAfter > 0

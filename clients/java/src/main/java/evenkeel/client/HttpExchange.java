@@ -49,7 +49,7 @@ final class HttpExchange extends SimpleChannelInboundHandler<FullHttpResponse> {
     var exchange = new HttpExchange(loop, request, attempt);
     attempt.abort = exchange::close;
     Futures.on(
-        loop.offload(attempt.address::resolve),
+        loop.offload(attempt.address()::resolve),
         found -> exchange.connect(found.iterator()),
         error -> exchange.fail(Failure.broken("cannot resolve: " + error.getCause())));
   }
@@ -85,7 +85,7 @@ final class HttpExchange extends SimpleChannelInboundHandler<FullHttpResponse> {
       write(connected);
       return;
     }
-    var handler = new SslHandler(tls.engine(attempt.address));
+    var handler = new SslHandler(tls.engine(attempt.address()));
     connected.pipeline().addFirst(handler);
     var _ =
         handler
@@ -104,7 +104,7 @@ final class HttpExchange extends SimpleChannelInboundHandler<FullHttpResponse> {
     var body = Unpooled.copiedBuffer(request.body, UTF_8);
     var message =
         new DefaultFullHttpRequest(HttpVersion.HTTP_1_1, request.method, request.path, body);
-    message.headers().set("host", attempt.address).set("content-type", "application/json");
+    message.headers().set("host", attempt.address()).set("content-type", "application/json");
     message.headers().setInt("content-length", body.readableBytes());
     request.headers.forEach(message.headers()::set);
     if (attempt.identity.authorization() != null) {

@@ -2,7 +2,7 @@ package evenkeel.client;
 
 import java.util.Map;
 
-/** The cluster had no capacity or disk space until the deadline, or too many calls are waiting. */
+/** The cluster had no capacity or disk space until the deadline. */
 public final class OverloadedException extends RefusedException {
   private static final long serialVersionUID = 1;
 

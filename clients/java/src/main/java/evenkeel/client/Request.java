@@ -1,57 +1,92 @@
 package evenkeel.client;
 
 import com.google.protobuf.MessageLite;
+import evenkeel.v1.RecordsOuterClass.Consistency;
 import evenkeel.v1.RecordsOuterClass.GetRequest;
 import evenkeel.v3.RecordsOuterClass.StreamedRequest;
 import evenkeel.v3.RecordsOuterClass.StreamedResponse;
 import evenkeel.v3.RecordsOuterClass.WriteRequest;
-import io.grpc.MethodDescriptor;
+import java.util.function.Supplier;
+import org.jspecify.annotations.Nullable;
 
-/**
- * One attempt at a get or a write, which can go on a stream or be a single call. The method and the
- * message are those of the single call.
- */
-record Request<T>(
-    MethodDescriptor<MessageLite, T> method, MessageLite message, Attempt<T> attempt) {
-  /** Others on a stream would have to wait for a larger request. */
-  static final int STREAMED_BYTES_MAX = 64 << 10;
+/** One attempt at a get or a write. It is in the queue of its lane, or waits on one stream. */
+final class Request {
+  /** In a backlog, a request needs this long left, plus three times what the last one took. */
+  private static final long TIME_LEFT_MILLIS_MIN = 250;
 
-  boolean fitsOnStream() {
-    return message.getSerializedSize() <= STREAMED_BYTES_MAX;
+  private static final long TIMEOUT_MILLIS_MAX = 3_600_000;
+
+  /** About what it adds to a message. */
+  final int bytes;
+
+  final boolean isStale;
+  final long deadline;
+
+  /** Runs after its lane has set {@link #response} or {@link #failure}. */
+  Runnable onDone = () -> {};
+
+  /** The stream that has it, or that has responded. */
+  @Nullable RequestStream stream;
+
+  long tag;
+
+  /** When {@link #stream} took it. */
+  long sentAt = Time.NEVER;
+
+  /** When it was first sent on a stream that has ended and left it in doubt. */
+  long lostAt = Time.NEVER;
+
+  @Nullable StreamedResponse response;
+  @Nullable Failure failure;
+
+  private final Supplier<MessageLite> message;
+  private final long began;
+
+  /** The message is that of the single call. It is asked for only once a stream takes it. */
+  Request(Supplier<MessageLite> message, int bytes, boolean isStale, long began, long deadline) {
+    this.message = message;
+    this.bytes = bytes;
+    this.isStale = isStale;
+    this.began = began;
+    this.deadline = deadline;
   }
 
-  boolean isTooLateToSend(long now) {
-    return now >= Time.tooLate(attempt.began, attempt.deadline);
+  static boolean isStale(MessageLite message) {
+    return message instanceof GetRequest get
+        && get.getConsistency() == Consistency.CONSISTENCY_STALE;
   }
 
-  StreamedRequest encode(long tag) {
-    // The gateway's refusal should arrive before the attempt is given up, which would leave it in
-    // doubt. A timeout of 0 would mean none.
-    long timeout = Math.max(attempt.left() * 9 / 10, 1);
-    var encoded = StreamedRequest.newBuilder();
-    encoded.setTag(tag);
-    encoded.setTimeoutMs((int) Math.min(timeout, Integer.MAX_VALUE));
-    if (message instanceof WriteRequest write) {
+  /** Whether it would probably time out with an unknown outcome, and delay others that need not. */
+  boolean isTooLate(long now, long latency) {
+    return deadline - now < Math.min((deadline - began) / 2, TIME_LEFT_MILLIS_MIN + 3 * latency);
+  }
+
+  /** Its stream has ended without its response. */
+  void takeBack(boolean mayBeApplied) {
+    if (mayBeApplied) {
+      lostAt = Math.min(lostAt, sentAt);
+    }
+    stream = null;
+    sentAt = Time.NEVER;
+  }
+
+  StreamedRequest encode(boolean isAlone) {
+    // The gateway should give up first, since only it can tell that nothing was written. A timeout
+    // of 0 would mean none.
+    long timeout = Math.clamp((deadline - sentAt) * 9 / 10, 1, TIMEOUT_MILLIS_MAX);
+    var encoded = StreamedRequest.newBuilder().setTag(tag).setTimeoutMs((int) timeout);
+    // On a slow link, a large response looks like silence. So it gets one try.
+    encoded.setAnySize(isAlone && lostAt == Time.NEVER);
+    MessageLite single = message.get();
+    if (single instanceof WriteRequest write) {
       encoded.addAllOperations(write.getOperationsList());
       encoded.setRequestId(write.getRequestId());
       if (write.hasFence()) {
         encoded.setFence(write.getFence());
       }
     } else {
-      encoded.setGet((GetRequest) message);
+      encoded.setGet((GetRequest) single);
     }
     return encoded.build();
-  }
-
-  @SuppressWarnings("unchecked") // The stream responds with the messages of the single calls.
-  void succeed(StreamedResponse response) {
-    MessageLite result = response.hasFound() ? response.getFound() : response.getWritten();
-    attempt.succeed((T) result);
-  }
-
-  void sendAsCall(Connection connection) {
-    if (!attempt.isOver()) {
-      connection.send(method, message, attempt);
-    }
   }
 }

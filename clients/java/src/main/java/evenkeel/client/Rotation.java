@@ -52,6 +52,11 @@ final class Rotation {
     scheduleReview(now);
   }
 
+  /** The time between two reviews, and the greatest age of a stream. */
+  static long reviewInterval() {
+    return Time.between(REVIEW_MILLIS_MIN, REVIEW_MILLIS_MAX);
+  }
+
   int current() {
     return current;
   }
@@ -75,12 +80,19 @@ final class Rotation {
 
   /**
    * An attempt has failed. The client stays if other calls succeed there, so that a partition
-   * without a leader does not drag them from gateway to gateway.
+   * without a leader does not drag them from gateway to gateway. Returns whether it leaves.
    */
-  void failed(int gateway, long attemptBegan, long now) {
-    if (succeededAt[gateway] < Math.min(attemptBegan, now - RECENT_MILLIS)) {
+  boolean failed(int gateway, long attemptBegan, long now) {
+    boolean leaves = succeededAt[gateway] < Math.min(attemptBegan, now - RECENT_MILLIS);
+    if (leaves) {
       leave(gateway);
     }
+    return leaves;
+  }
+
+  /** The shared stream has opened at this gateway. */
+  void moveTo(int gateway) {
+    current = gateway;
   }
 
   /** Moves on to the next gateway, unless the client has left this one already. */
@@ -127,6 +139,6 @@ final class Rotation {
   }
 
   private void scheduleReview(long now) {
-    nextReview = now + Time.between(REVIEW_MILLIS_MIN, REVIEW_MILLIS_MAX);
+    nextReview = now + reviewInterval();
   }
 }

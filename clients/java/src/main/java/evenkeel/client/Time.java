@@ -31,15 +31,6 @@ final class Time {
     return millis(duration);
   }
 
-  /**
-   * When a request is too late that has been in a queue since this instant: after half of the time
-   * that it had left. Otherwise lasting overload would send every request just before its deadline,
-   * and leave its outcome unknown.
-   */
-  static long tooLate(long queued, long deadline) {
-    return queued + (deadline - queued + 1) / 2;
-  }
-
   /** How long to wait after so many failures in a row. */
   static long backoff(int failures) {
     long limit = Math.min(20L << Math.min(failures, 6), 1000);

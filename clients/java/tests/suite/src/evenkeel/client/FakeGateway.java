@@ -1,5 +1,7 @@
 package evenkeel.client;
 
+import static java.util.concurrent.TimeUnit.MILLISECONDS;
+
 import evenkeel.shaded.com.google.protobuf.Empty;
 import evenkeel.shaded.com.google.protobuf.Int32Value;
 import evenkeel.shaded.com.google.protobuf.MessageLite;
@@ -32,12 +34,14 @@ import java.util.List;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.concurrent.Executors;
+import java.util.concurrent.ScheduledExecutorService;
 import java.util.function.Function;
 
 /**
  * A gateway without records, which shows what a client sends. It holds the response to a key that
  * begins with "held" until {@link #release}. A key that ends with "large" is too large for a
- * stream.
+ * stream. Its streams show progress unless they are silenced.
  */
 final class FakeGateway implements AutoCloseable {
   /** One attempt at a get. {@code stream} is an index in {@link #streams}, or {@link #CALL}. */
@@ -49,14 +53,17 @@ final class FakeGateway implements AutoCloseable {
   final List<SocketAddress> observers = new CopyOnWriteArrayList<>();
   final Set<SocketAddress> connections = ConcurrentHashMap.newKeySet();
 
-  /** While it is false, single gets and health checks fail. */
-  volatile boolean serves = true;
-
   /** While it is true, new streams hold their responses from the start. */
   volatile boolean silencesNewStreams;
 
+  /** While it is true, new streams read no more than their first message. */
+  volatile boolean readsOnlyChecks;
+
+  private volatile boolean serves = true;
+  private final ScheduledExecutorService progress = Executors.newSingleThreadScheduledExecutor();
   private final List<Get> gets = new ArrayList<>();
   private final List<Runnable> held = new ArrayList<>();
+  private final List<Runnable> heartbeats = new ArrayList<>();
   private final Server server;
 
   FakeGateway() throws IOException {
@@ -76,10 +83,11 @@ final class FakeGateway implements AutoCloseable {
                 service(Methods.OBSERVE, ObserveRequest.getDefaultInstance(), this::observe))
             .addService(
                 service(Methods.STREAM, StreamedRequests.getDefaultInstance(), this::openStream))
-            .addService(unknown(Methods.WRITE))
+            .addService(unknown(Methods.LIST))
             .addService(unknown(Methods.WATCH_POOL))
             .build()
             .start();
+    var _ = progress.scheduleWithFixedDelay(this::showProgress, 0, 50, MILLISECONDS);
   }
 
   String address() {
@@ -90,6 +98,14 @@ final class FakeGateway implements AutoCloseable {
     return gets.stream().filter(get -> get.key.equals(key)).toList();
   }
 
+  /** While it does not serve, streams, gets and health checks fail. */
+  synchronized void setServing(boolean isServing) {
+    serves = isServing;
+    if (!isServing) {
+      streams.forEach(Stream::end);
+    }
+  }
+
   /** Sends the responses that are held. */
   synchronized void release() {
     held.forEach(Runnable::run);
@@ -98,11 +114,21 @@ final class FakeGateway implements AutoCloseable {
 
   @Override
   public void close() {
+    progress.close();
     server.shutdownNow();
   }
 
+  private synchronized void showProgress() {
+    heartbeats.forEach(Runnable::run);
+    for (Stream stream : streams) {
+      if (!stream.isSilent && !stream.requests.isEmpty()) {
+        stream.send(StreamedResponses.getDefaultInstance());
+      }
+    }
+  }
+
   /** Refuses the method as a gateway does that is older than it. */
-  private static <T> ServerServiceDefinition unknown(MethodDescriptor<MessageLite, T> method) {
+  private <T> ServerServiceDefinition unknown(MethodDescriptor<MessageLite, T> method) {
     return service(
         method,
         Empty.getDefaultInstance(),
@@ -152,11 +178,11 @@ final class FakeGateway implements AutoCloseable {
     };
   }
 
-  /** Reports that there is no leader, and stays open. */
-  private ServerCall.Listener<ObserveRequest> observe(
+  /** Reports that there is no leader, and keeps doing so. */
+  private synchronized ServerCall.Listener<ObserveRequest> observe(
       ServerCall<ObserveRequest, ObserveResponse> call) {
     observers.add(peer(call.getAttributes()));
-    call.sendMessage(ObserveResponse.getDefaultInstance());
+    heartbeats.add(() -> call.sendMessage(ObserveResponse.getDefaultInstance()));
     return new ServerCall.Listener<>() {};
   }
 
@@ -164,6 +190,9 @@ final class FakeGateway implements AutoCloseable {
     var stream = new Stream(call, streams.size());
     stream.isSilent = silencesNewStreams;
     streams.add(stream);
+    if (!serves) {
+      stream.end();
+    }
     return stream;
   }
 
@@ -176,7 +205,7 @@ final class FakeGateway implements AutoCloseable {
     return attributes.get(Grpc.TRANSPORT_ATTR_REMOTE_ADDR);
   }
 
-  private static <Q extends MessageLite, R> ServerServiceDefinition service(
+  private <Q extends MessageLite, R> ServerServiceDefinition service(
       MethodDescriptor<MessageLite, R> method,
       Q request,
       Function<ServerCall<Q, R>, ServerCall.Listener<Q>> handler) {
@@ -186,7 +215,7 @@ final class FakeGateway implements AutoCloseable {
                 .build(),
             (call, headers) -> {
               call.sendHeaders(new Metadata());
-              call.request(Integer.MAX_VALUE);
+              call.request(readsOnlyChecks ? 1 : Integer.MAX_VALUE);
               return handler.apply(call);
             })
         .build();
@@ -219,6 +248,19 @@ final class FakeGateway implements AutoCloseable {
       isClosed = true;
     }
 
+    private void end() {
+      if (!isClosed) {
+        isClosed = true;
+        call.close(Status.UNAVAILABLE, new Metadata());
+      }
+    }
+
+    private void send(StreamedResponses message) {
+      if (!isClosed) {
+        call.sendMessage(message);
+      }
+    }
+
     private void serve(StreamedRequest request) {
       String key = request.getGet().getKey().toStringUtf8();
       var response = StreamedResponse.newBuilder().setTag(request.getTag());
@@ -233,7 +275,7 @@ final class FakeGateway implements AutoCloseable {
         record(key, call, index);
       }
       var message = StreamedResponses.newBuilder().addResponses(response).build();
-      respond(isSilent || key.startsWith("held"), () -> call.sendMessage(message));
+      respond(isSilent || key.startsWith("held"), () -> send(message));
     }
   }
 

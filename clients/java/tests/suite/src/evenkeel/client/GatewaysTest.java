@@ -26,7 +26,7 @@ class GatewaysTest {
     try (var gateway = new FakeGateway();
         Client client = builder(gateway).build()) {
       String message = "the gateway is older than this client; upgrade the servers first";
-      var ofCall = assertThrows(TooOldException.class, () -> client.put("key", "value"));
+      var ofCall = assertThrows(TooOldException.class, () -> client.list("key").forEach(_ -> {}));
       assertEquals(message, ofCall.getMessage());
       try (Feed<Pool> pools = client.watchPool("pool")) {
         assertEquals(message, assertThrows(TooOldException.class, pools::next).getMessage());
@@ -41,12 +41,12 @@ class GatewaysTest {
         Client client = builder(one, other).build()) {
       FakeGateway first = isFirst(client, one) ? one : other;
       FakeGateway second = isFirst(client, one) ? other : one;
-      first.serves = false;
+      first.setServing(false);
       client.get("leaves");
       CompletableFuture<Optional<Entry>> inFlight = client.getAsync("held");
       until(() -> second.attempts("held").size() == 1);
 
-      first.serves = true;
+      first.setServing(true);
       // Only calls begin a review, within 20 s.
       until(
           () -> {
@@ -87,6 +87,7 @@ class GatewaysTest {
       leaders.next();
 
       review(client, 20);
+      // The stream moves when it is replaced, within 20 s.
       until(() -> !connectionOfGet(client, gateway).equals(old));
       assertFalse(inFlight.isDone());
       gateway.release();
@@ -120,7 +121,7 @@ class GatewaysTest {
   }
 
   /** Runs so many reviews, as if the time for each had come. */
-  static void review(Client client, int count) {
+  private static void review(Client client, int count) {
     client.loop.execute(
         () -> {
           for (long review = 1; review <= count; review++) {
@@ -129,7 +130,7 @@ class GatewaysTest {
         });
   }
 
-  static SocketAddress connectionOfGet(Client client, FakeGateway gateway) {
+  private static SocketAddress connectionOfGet(Client client, FakeGateway gateway) {
     client.get("probe");
     List<FakeGateway.Get> probes = gateway.attempts("probe");
     return probes.get(probes.size() - 1).connection();

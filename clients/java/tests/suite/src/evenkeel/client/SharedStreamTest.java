@@ -3,16 +3,19 @@ package evenkeel.client;
 import static evenkeel.tests.Cluster.until;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertInstanceOf;
 import static org.junit.jupiter.api.Assertions.assertNotEquals;
+import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import evenkeel.shaded.v3.RecordsOuterClass.StreamedRequest;
 import java.io.IOException;
 import java.time.Duration;
-import java.util.ArrayList;
 import java.util.List;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ExecutionException;
+import java.util.stream.IntStream;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
@@ -22,7 +25,6 @@ import org.junit.jupiter.api.parallel.Isolated;
 @Isolated
 class SharedStreamTest {
   private static final Duration NO_TIMEOUT = Duration.ofMinutes(10);
-  private static final StreamedRequest CHECK = emptyRequest(0);
 
   private FakeGateway gateway;
   private Client client;
@@ -30,8 +32,7 @@ class SharedStreamTest {
   @BeforeEach
   void connect() throws IOException {
     gateway = new FakeGateway();
-    client = clientWith(NO_TIMEOUT);
-    client.get("connects");
+    client = builder().build();
   }
 
   @AfterEach
@@ -43,148 +44,105 @@ class SharedStreamTest {
   @Test
   void aStreamThatDoesNotOpenGetsOnlyACheck() throws Exception {
     gateway.silencesNewStreams = true;
-    List<CompletableFuture<?>> gets = hold(40);
-    assertEquals(List.of(CHECK), gateway.streams.get(0).requests);
-    until(() -> gateway.streams.get(0).isClosed);
-    gateway.release();
-    gets.forEach(CompletableFuture::join);
-    assertEquals(40, gateway.attempts("held").size());
-  }
-
-  @Test
-  void fromThirtyTwoOnRequestsWaitForTheStream() throws Exception {
-    hold(7);
-    assertEquals(List.of(), gateway.streams);
-    // A task of the loop queues them all, so that no response comes between.
-    client.loop.execute(() -> start(33));
-    until(() -> gateway.attempts("held").size() == 40);
-    assertEquals(
-        31,
-        gateway.attempts("held").stream().filter(get -> get.stream() == FakeGateway.CALL).count());
+    CompletableFuture<?> put = client.putAsync("key", "value");
+    until(() -> gateway.streams.size() > 1 && !gateway.streams.getFirst().requests.isEmpty());
+    assertEquals(List.of(emptyRequest(0)), gateway.streams.getFirst().requests);
+    client.close();
+    assertInstanceOf(ClosedException.class, failure(put));
   }
 
   @Test
   void aCancelledRequestIsWithdrawnBeforeTheNext() throws Exception {
-    FakeGateway.Stream stream = gateway.streams.get(openStream());
-    CompletableFuture<?> cancelled = client.getAsync("held/cancelled");
-    until(() -> !gateway.attempts("held/cancelled").isEmpty());
+    CompletableFuture<?> cancelled = client.getAsync("held");
+    FakeGateway.Stream stream = streamWith("held");
     cancelled.cancel(false);
     client.get("next");
-    assertWithdrawnBefore(stream, "held/cancelled", "next");
-  }
-
-  @Test
-  void aRequestThatTimesOutIsWithdrawn() throws Exception {
-    client.close();
-    client = clientWith(Duration.ofSeconds(3));
-    FakeGateway.Stream stream = gateway.streams.get(openStream());
-    var _ = client.getAsync("held/late");
-    until(() -> !gateway.attempts("held/late").isEmpty());
-    long tag = find(stream, "held/late").getTag();
-    until(
-        () -> {
-          // Without results the stream is retired, and then its end withdraws its last request.
-          client.get("result");
-          return stream.requests.contains(emptyRequest(tag)) || stream.isClosed;
-        });
-  }
-
-  @Test
-  void aSilentStreamIsRetiredAndFinishesItsRequests() throws Exception {
-    int index = openStream();
-    FakeGateway.Stream silent = gateway.streams.get(index);
-    silent.isSilent = true;
-    CompletableFuture<Optional<Entry>> waiting = client.getAsync("waiting");
-    until(
-        () -> {
-          var _ = client.getAsync("later");
-          return gateway.attempts("later").stream().anyMatch(get -> get.stream() > index);
-        });
-    assertFalse(silent.isClosed);
-    gateway.release();
-    assertEquals(Optional.empty(), waiting.get());
-    assertEquals(1, gateway.attempts("waiting").size());
-    until(() -> silent.isClosed);
-  }
-
-  @Test
-  void anOldStreamServesUntilItsSuccessorIsOpen() throws Exception {
-    int old = openStream();
-    CompletableFuture<Optional<Entry>> waiting = client.getAsync("held/waiting");
-    until(
-        () -> {
-          int stream = streamOfGet();
-          assertNotEquals(FakeGateway.CALL, stream);
-          return stream > old;
-        });
-    assertFalse(gateway.streams.get(old).isClosed);
-    gateway.release();
-    assertEquals(Optional.empty(), waiting.get());
-    assertEquals(1, gateway.attempts("held/waiting").size());
-    until(() -> gateway.streams.get(old).isClosed);
-  }
-
-  @Test
-  void aRequestOnAReplacedConnectionCanStillBecomeACall() throws Exception {
-    openStream();
-    CompletableFuture<Optional<Entry>> large = client.getAsync("held/large");
-    until(() -> gateway.attempts("held/large").size() == 1);
-    var old = gateway.attempts("held/large").get(0).connection();
-    GatewaysTest.review(client, 20);
-    until(() -> !GatewaysTest.connectionOfGet(client, gateway).equals(old));
-    until(
-        () -> {
-          gateway.release();
-          return large.isDone();
-        });
-    assertEquals(Optional.empty(), large.get());
-    assertEquals(
-        List.of(old, old),
-        gateway.attempts("held/large").stream().map(FakeGateway.Get::connection).toList());
-  }
-
-  private Client clientWith(Duration attemptTimeout) {
-    return Client.builder()
-        .gateways(gateway.address())
-        .timeout(NO_TIMEOUT)
-        .attemptTimeout(attemptTimeout)
-        .build();
-  }
-
-  /** Returns the index of a stream that carries requests. Held gets keep the client busy. */
-  private int openStream() throws Exception {
-    hold(8);
-    until(() -> streamOfGet() != FakeGateway.CALL);
-    // It keeps the stream from becoming idle.
-    var _ = client.getAsync("held/on-stream");
-    return streamOfGet();
-  }
-
-  private int streamOfGet() {
-    client.get("probe");
-    List<FakeGateway.Get> probes = gateway.attempts("probe");
-    return probes.get(probes.size() - 1).stream();
-  }
-
-  /** Returns once the gateway holds so many gets. */
-  private List<CompletableFuture<?>> hold(int count) throws Exception {
-    List<CompletableFuture<?>> gets = start(count);
-    until(() -> gateway.attempts("held").size() >= count);
-    return gets;
-  }
-
-  private List<CompletableFuture<?>> start(int count) {
-    List<CompletableFuture<?>> gets = new ArrayList<>();
-    while (gets.size() < count) {
-      gets.add(client.getAsync("held"));
-    }
-    return gets;
-  }
-
-  private static void assertWithdrawnBefore(FakeGateway.Stream stream, String key, String next) {
-    int withdrawal = stream.requests.indexOf(emptyRequest(find(stream, key).getTag()));
+    int withdrawal = stream.requests.indexOf(emptyRequest(find(stream, "held").getTag()));
     assertNotEquals(-1, withdrawal);
-    assertTrue(withdrawal < stream.requests.indexOf(find(stream, next)));
+    assertTrue(withdrawal < stream.requests.indexOf(find(stream, "next")));
+  }
+
+  @Test
+  void aLateRequestIsSentOnceAndWithdrawnAtItsDeadline() throws Exception {
+    try (Client impatient = builder().timeout(Duration.ofSeconds(5)).build()) {
+      CompletableFuture<?> late = impatient.getAsync("held");
+      FakeGateway.Stream stream = streamWith("held");
+      assertInstanceOf(UnavailableException.class, failure(late));
+      until(() -> stream.requests.contains(emptyRequest(find(stream, "held").getTag())));
+      assertEquals(1, gateway.attempts("held").size());
+    }
+  }
+
+  @Test
+  void theRequestsOfASilentStreamMoveToANewConnection() throws Exception {
+    client.get("opens");
+    FakeGateway.Stream silent = streamWith("opens");
+    silent.isSilent = true;
+    assertEquals(Optional.empty(), client.get("moves"));
+    List<FakeGateway.Get> attempts = gateway.attempts("moves");
+    assertEquals(2, attempts.size());
+    assertNotEquals(attempts.getFirst().connection(), attempts.getLast().connection());
+    until(() -> silent.isClosed && !gateway.connections.contains(attempts.getFirst().connection()));
+  }
+
+  @Test
+  void anOldStreamFinishesItsRequestsBesideItsSuccessor() throws Exception {
+    CompletableFuture<Optional<Entry>> waiting = client.getAsync("held");
+    FakeGateway.Stream old = streamWith("held");
+    until(
+        () -> {
+          client.get("probe");
+          return !streamWith("probe").equals(old);
+        });
+    assertFalse(old.isClosed);
+    gateway.release();
+    assertEquals(Optional.empty(), waiting.get());
+    assertEquals(1, gateway.attempts("held").size());
+    until(() -> old.isClosed);
+  }
+
+  @Test
+  void aResponseThatIsTooLargeIsFetchedByACall() {
+    assertEquals(Optional.empty(), client.get("large"));
+    assertEquals(
+        List.of(false, true),
+        gateway.attempts("large").stream().map(get -> get.stream() == FakeGateway.CALL).toList());
+  }
+
+  @Test
+  void aLargeRequestHasAConnectionOfItsOwn() {
+    String large = "x".repeat(Gateways.SMALL_BYTES_MAX);
+    client.get("small");
+    client.get(large);
+    FakeGateway.Get attempt = gateway.attempts(large).getFirst();
+    assertNotEquals(FakeGateway.CALL, attempt.stream());
+    assertNotEquals(gateway.attempts("small").getFirst().connection(), attempt.connection());
+  }
+
+  @Test
+  void writesThatFlowControlHoldsBackAreCertainlyUnsent() throws Exception {
+    gateway.readsOnlyChecks = true;
+    String value = "x".repeat(60_000);
+    try (Client impatient = builder().timeout(Duration.ofSeconds(5)).build()) {
+      List<CompletableFuture<Result>> puts =
+          IntStream.range(0, 1_000).mapToObj(key -> impatient.putAsync("" + key, value)).toList();
+      assertInstanceOf(OutcomeUnknownException.class, failure(puts.getFirst()));
+      assertInstanceOf(UnavailableException.class, failure(puts.getLast()));
+    }
+  }
+
+  private Client.Builder builder() {
+    return Client.builder().gateways(gateway.address()).timeout(NO_TIMEOUT);
+  }
+
+  /** Waits for a get of the key, and returns the stream of the last one. */
+  private FakeGateway.Stream streamWith(String key) throws Exception {
+    until(() -> !gateway.attempts(key).isEmpty());
+    return gateway.streams.get(gateway.attempts(key).getLast().stream());
+  }
+
+  private static Throwable failure(CompletableFuture<?> call) {
+    return assertThrows(ExecutionException.class, call::get).getCause();
   }
 
   private static StreamedRequest find(FakeGateway.Stream stream, String key) {

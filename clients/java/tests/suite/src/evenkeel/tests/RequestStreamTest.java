@@ -47,14 +47,29 @@ class RequestStreamTest {
   }
 
   @Test
-  void resultsAndErrorsAreThoseOfSingleCalls() throws Exception {
+  void aLoneCallerGetsEachResultAndErrorOnTheStream() throws Exception {
     try (Client client = cluster.client().build()) {
       long before = streamedWrites();
-      List<String> single = outcomes(client);
-      assertEquals(before, streamedWrites(), "a lone caller has opened a stream");
-      openStream(client);
-      before = streamedWrites();
-      assertEquals(single, outcomes(client));
+      assertEquals(
+          List.of(
+              "none",
+              "[1, false, true, OptionalLong.empty, true, none]",
+              "PreconditionFailedException PRECONDITION_FAILED 0",
+              "[2, true, true, OptionalLong[5], false, none]",
+              "[3, true, true, OptionalLong.empty, false, none]",
+              "RefusedException NOT_A_NUMBER 0",
+              "text 3 Optional[PT5M] true",
+              "text 3 Optional[PT5M] true",
+              "[[4, true, true, OptionalLong.empty, false, none],"
+                  + " [4, true, false, OptionalLong.empty, false, text 4 Optional.empty true]]",
+              "[[4, true, false, OptionalLong.empty, false, text 4 Optional.empty true],"
+                  + " [0, false, false, OptionalLong.empty, false, none]]",
+              "PreconditionFailedException PRECONDITION_FAILED 0",
+              "InvalidArgumentException BAD_TTL null",
+              "InvalidArgumentException EMPTY_KEY null",
+              "InvalidArgumentException EMPTY_BATCH null",
+              "[0, true, false, OptionalLong.empty, false, none]"),
+          outcomes(client));
       assertTrue(streamedWrites() > before);
     }
   }
@@ -62,7 +77,6 @@ class RequestStreamTest {
   @Test
   void aBadRequestFailsAlone() throws Exception {
     try (Client client = cluster.client().build()) {
-      openStream(client);
       var writes = burst(100, index -> client.putAsync(index == 50 ? "" : "alone/" + index, "v"));
       for (int index = 0; index < 100; index++) {
         if (index == 50) {
@@ -75,20 +89,21 @@ class RequestStreamTest {
   }
 
   @Test
-  void aLargeRecordComesInACall() throws Exception {
+  void aLargeRecordComesAloneAndAmongOthers() {
     try (Client client = cluster.client().build()) {
       Bytes value = Bytes.of("x".repeat(100_000));
       client.put(Bytes.of("large"), value);
-      openStream(client);
       assertEquals(value, client.get("large").orElseThrow().value());
-      assertEquals(value, client.execute(Operation.get("large")).entry().orElseThrow().value());
+      var gets = burst(20, _ -> client.getAsync("large"));
+      var batches = burst(20, _ -> client.executeAsync(Operation.get("large")));
+      gets.forEach(get -> assertEquals(value, get.join().orElseThrow().value()));
+      batches.forEach(batch -> assertEquals(value, batch.join().entry().orElseThrow().value()));
     }
   }
 
   @Test
   void aBurstAboveTheGatewaysMessageLimitsIsDivided() throws Exception {
     try (Client client = cluster.client().build()) {
-      openStream(client);
       String value = "x".repeat(60_000);
       List<Operation> checks = Collections.nCopies(5_000, Operation.check("n").ifAbsent());
       var large = burst(100, index -> client.putAsync("burst/" + index, value));
@@ -103,7 +118,7 @@ class RequestStreamTest {
     try (var proxy = new Proxy(cluster);
         Client direct = cluster.client().build();
         Client client = cluster.client().gateways(proxy.address()).build()) {
-      openStream(client);
+      client.get("opens");
       proxy.dropResponses(true);
       var sums = burst(40, index -> client.incrementAsync("broken", 1));
       Cluster.until(() -> direct.increment("broken", 0) == 40);
@@ -120,7 +135,7 @@ class RequestStreamTest {
     try (Client direct = cluster.client().build();
         Client client =
             cluster.client().gateways(proxy.address()).timeout(Duration.ofSeconds(8)).build()) {
-      openStream(client);
+      client.get("opens");
       proxy.dropResponses(true);
       CompletableFuture<Result> write = client.putAsync("doubt", "v");
       Cluster.until(() -> direct.get("doubt").isPresent());
@@ -154,7 +169,8 @@ class RequestStreamTest {
       try {
         outcomes.add(describe(request.get()));
       } catch (RefusedException e) {
-        outcomes.add(e.getClass() + " " + e.reason() + " " + e.metadata().get("operation"));
+        outcomes.add(
+            e.getClass().getSimpleName() + " " + e.reason() + " " + e.metadata().get("operation"));
       }
     }
     return outcomes;
@@ -167,7 +183,8 @@ class RequestStreamTest {
     } else if (outcome instanceof Optional<?> optional) {
       return optional.map(RequestStreamTest::describe).orElse("none");
     } else if (outcome instanceof Entry entry) {
-      return entry + " " + entry.value() + " " + entry.ttl() + " " + entry.revision().isPresent();
+      return "%s %d %s %b"
+          .formatted(entry.value(), entry.version(), entry.ttl(), entry.revision().isPresent());
     }
     Result result = (Result) outcome;
     return List.of(
@@ -178,16 +195,6 @@ class RequestStreamTest {
             result.token().isPresent(),
             describe(result.entry()))
         .toString();
-  }
-
-  /** The stream then carries every request, until it has been idle for a second. */
-  private static void openStream(Client client) throws Exception {
-    long before = streamedWrites();
-    Cluster.until(
-        () -> {
-          burst(64, index -> client.putAsync("opens", "v")).forEach(CompletableFuture::join);
-          return streamedWrites() > before;
-        });
   }
 
   private static long streamedWrites() throws IOException {
