@@ -27,9 +27,13 @@ final class Futures {
                   failed.accept(cause(error));
                 }
               } catch (RuntimeException | Error bug) {
-                LOG.log(System.Logger.Level.ERROR, "the client has a bug; please report it", bug);
+                report(bug);
               }
             });
+  }
+
+  static void report(Throwable bug) {
+    LOG.log(System.Logger.Level.ERROR, "the client has a bug; please report it", bug);
   }
 
   static <T> void after(CompletableFuture<T> future, Runnable next) {

@@ -70,8 +70,14 @@ final class Loop {
   final long timeout;
   final EventLoop events;
   final Releases releases = new Releases(this);
-  private final ExecutorService callbacks =
-      Executors.newCachedThreadPool(daemons("evenkeel-callback"));
+
+  /** What the application's threads ask for: calls, their cancellation and closing, in order. */
+  private final Backlog inbox = new Backlog(this::executeSoon);
+
+  /** The calls whose deadlines have passed. */
+  private final Backlog overdue = new Backlog(this::executeSoon);
+
+  private final Callbacks callbacks = new Callbacks(daemons("evenkeel-callback"));
   private final ExecutorService blocking = Executors.newCachedThreadPool(daemons("evenkeel-io"));
   private final CountDownLatch ended = new CountDownLatch(1);
   private final Set<Caller> callers = new HashSet<>();
@@ -181,6 +187,11 @@ final class Loop {
 
   /** Runs a task on the loop. Returns false if that has ended. */
   boolean execute(Runnable task) {
+    return events.inEventLoop() ? executeSoon(task) : inbox.add(task);
+  }
+
+  /** The task does not wait for those that the application has asked for. */
+  private boolean executeSoon(Runnable task) {
     try {
       events.execute(task);
       return true;
@@ -192,6 +203,11 @@ final class Loop {
   Timer schedule(long delay, Runnable task) {
     Future<?> scheduled = events.schedule(task, delay, MILLISECONDS);
     return () -> scheduled.cancel(false);
+  }
+
+  /** For the deadline of a call. A burst of them yields to other work, so the task may run late. */
+  Timer scheduleDeadline(long delay, Runnable task) {
+    return schedule(delay, () -> overdue.add(task));
   }
 
   /** Runs a task after a delay, unless the future has completed by then. */
@@ -230,11 +246,7 @@ final class Loop {
 
   /** Runs the application's code. */
   void callBack(Runnable callback) {
-    try {
-      callbacks.execute(callback);
-    } catch (RejectedExecutionException loopHasEnded) {
-      callback.run();
-    }
+    callbacks.run(callback);
   }
 
   /** Runs work that blocks. The future completes on the loop. */
@@ -244,9 +256,9 @@ final class Loop {
         () -> {
           try {
             T value = work.call();
-            execute(() -> done.complete(value));
+            executeSoon(() -> done.complete(value));
           } catch (Exception e) {
-            execute(() -> done.completeExceptionally(e));
+            executeSoon(() -> done.completeExceptionally(e));
           }
         });
     return done;
@@ -341,7 +353,8 @@ final class Loop {
     try {
       loop.run();
     } finally {
-      callbacks.shutdown();
+      inbox.end();
+      callbacks.shutDown();
       blocking.shutdownNow();
       ended.countDown();
     }

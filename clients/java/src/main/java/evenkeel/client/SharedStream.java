@@ -17,7 +17,7 @@ import java.util.function.Consumer;
 
 /** Does the I/O of one {@link Lane}: its ticks, and a gRPC call for each of its streams. */
 final class SharedStream implements Lane.Effects {
-  /** So many messages may wait among the loop's tasks, of which a burst of calls makes many. */
+  /** So many messages may wait among the loop's tasks. */
   private static final int MESSAGES_AHEAD = 64;
 
   final Lane lane;

@@ -58,11 +58,14 @@ final class StreamedCall<T> implements Consumer<Attempt<T>> {
     }
     attempt.isInLane = true;
     Loop.Timer deadline =
-        gateways.loop.schedule(
+        gateways.loop.scheduleDeadline(
             attempt.callDeadline - now,
             () -> {
-              attempt.abort.run();
-              attempt.fail(lane.whyUnanswered(request));
+              // It may have got its response since the deadline.
+              if (attempt.isInLane && !attempt.isOver()) {
+                attempt.abort.run();
+                attempt.fail(lane.whyUnanswered(request));
+              }
             });
     attempt.abort =
         () -> {
