@@ -98,6 +98,10 @@ final class Lane {
   private @Nullable Failure lastFailure;
 
   private int lastFailedGateway;
+
+  /** Whether an isolated gateway has refused a stream since the last one began. */
+  private boolean hasMetIsolation;
+
   private int singleCalls;
 
   /** For how long neither the single calls nor a stream have had a response. */
@@ -189,6 +193,7 @@ final class Lane {
     // has read nothing. grpc-java passes on its status only after all of its messages.
     stream.giveBack(queue, !failure.isFromEvenkeel() || failure.reason().equals("ANSWERS_UNTAKEN"));
     closeAll(stream::equals);
+    hasMetIsolation |= !stream.isOpen && failure.isIsolation();
     List<Request> failed = stream.isOpen || current != null ? List.of() : refused(stream, failure);
     if (wasWanted) {
       if (passed == NOWHERE) {
@@ -338,7 +343,10 @@ final class Lane {
       return;
     }
     long opening = streams.stream().filter(stream -> !stream.isOpen).count();
-    boolean hasSilent = streams.stream().anyMatch(this::isSilent);
+    // An isolated gateway shows no progress although it lives. Its connection looks for a better
+    // one, at its own pace.
+    boolean hasSilent = !hasMetIsolation && streams.stream().anyMatch(this::isSilent);
+    hasMetIsolation = false;
     int gateway = home();
     if (passed != NOWHERE) {
       gateway = rotation.after(passed);

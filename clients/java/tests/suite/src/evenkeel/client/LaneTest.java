@@ -217,6 +217,20 @@ class LaneTest implements Lane.Effects {
   }
 
   @Test
+  void aRefusalByAnIsolatedGatewaySparesTheNextStreamANewConnection() {
+    RequestStream stream = served();
+    get(MINUTE);
+    assertTags(stream, 2);
+    pass(SILENCE_MILLIS_MIN);
+    lane.ended(opened.get(1), failure(Status.Code.UNAVAILABLE, "NO_LEADER"), now);
+    pass(SILENCE_MILLIS_MIN - TICK_MILLIS);
+    assertEquals(List.of(false, true, false), onNewConnections);
+    // Behind a proxy, the usual connection may lead to another machine, which is really silent.
+    pass(TICK_MILLIS);
+    assertEquals(List.of(false, true, false, true), onNewConnections);
+  }
+
+  @Test
   void aStreamThatWasUsedGetsASuccessorAndOneThatWasNotIsClosed() {
     RequestStream stream = served();
     now = stream.replaceAt;
