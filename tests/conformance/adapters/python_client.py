@@ -19,7 +19,8 @@ KINDS = {
     "LockTimeout": "timeout",
     "Closed": "closed",
 }
-THREADS = ThreadPoolExecutor(2000)
+# Each waiting call of the blocking client takes a thread, and one scenario has more of them than a stream's window.
+THREADS = ThreadPoolExecutor(4000)
 handles, calls, cancelled = {}, {}, set()
 
 
