@@ -67,8 +67,8 @@ def test_a_watch_without_a_stream_names_the_others_and_the_limit(monkeypatch, ca
     monkeypatch.setattr(_streams, "now", lambda: 0)
     feed = FEEDS["now"](Calls(Settings("127.0.0.1:1", None, None, None), TIMEOUT, 2))
     feed.open()
-    assert not feed.note_starvation(SILENT, 0) and not feed.note_starvation(AT_LIMIT, 100)
-    assert feed.note_starvation(SILENT, 100) and "100 other watches" in caplog.text
+    assert feed.has_timed_out(SILENT) and not feed.has_timed_out(AT_LIMIT) and not feed.note_starvation(0)
+    assert feed.note_starvation(100) and "100 other watches" in caplog.text
     monkeypatch.setattr(_streams, "now", lambda: TIMEOUT)
     with pytest.raises(evenkeel.Unavailable, match="100 other watches.* a proxy may limit the streams"):
         feed.broke(SILENT)

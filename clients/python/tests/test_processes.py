@@ -14,6 +14,9 @@ PRELUDE = """
 import asyncio, ctypes, os, sys, threading, time, traceback, evenkeel, evenkeel.aio
 name, client = sys.argv[1], evenkeel.Client(timeout=60)
 
+def has_stream(streams):
+    return any(stream.is_open for stream in streams._carriers.copy())
+
 def fork_without_hooks():
     while any(thread.name == "evenkeel-connection" for thread in threading.enumerate()):
         time.sleep(0.02)
@@ -44,7 +47,19 @@ def run(program, name, first=""):
     return ran.stdout
 
 
-@pytest.mark.parametrize("fork", ["os.fork", "fork_without_hooks"])
+# A fork without hooks has to wait until the stream has closed by age.
+BRIEF_STREAMS = """
+evenkeel._lane.review_interval = lambda: 0.5
+
+def fork_once_the_stream_has_closed():
+    # The stream's threads in grpcio outlive the client's own, and a child hangs if one is at work during the fork.
+    while threading.active_count() > 1:
+        time.sleep(0.02)
+    return fork_without_hooks()
+"""
+
+
+@pytest.mark.parametrize("fork", ["os.fork", "fork_once_the_stream_has_closed"])
 def test_both_sides_of_a_fork_write(client, name, fork):
     program = f"""
 client.increment(name)
@@ -52,7 +67,7 @@ for _ in range(2):
     in_child(lambda: client.increment(name), {fork})
 client.increment(name)
 """
-    assert run(program, name) == "" and client.get(name).value == b"4"
+    assert run(BRIEF_STREAMS + program, name) == "" and client.get(name).value == b"4"
 
 
 @pytest.fixture(params=[None, "true"])
@@ -86,14 +101,34 @@ assert not sockets()
     assert run(program, name, first) == ""
 
 
-# Every get and write takes the stream, which stays open.
-STREAMING = """
-evenkeel._stream_choice._SHARING_ATTEMPTS = evenkeel._stream_choice._WAITING_ATTEMPTS = 1
-evenkeel._shared_stream._IDLE_SECONDS = evenkeel._shared_stream._OPENING_SECONDS = 60
-
-def has_stream(connections):
-    return any(not stream.is_over for one in list(connections._all) for stream in one.shared.streams)
+def test_an_idle_stream_delays_neither_a_fork_nor_the_exit(client, name, fork_support):
+    # `run` gives up sooner than any of these waits.
+    program = """
+import atexit
+evenkeel._process._RESPONSE_SECONDS = evenkeel._process._DRAIN_SECONDS = 600
+evenkeel._lane.review_interval = lambda: 600
+client.increment(name)
+assert has_stream(client._gateways.streams)
+in_child(lambda: client.increment(name))
+client.increment(name)
+atexit.register(client.increment, name)
+atexit.register(evenkeel.Client(timeout=60).increment, name)
 """
+    assert run(program, name) == "" and client.get(name).value == b"5"
+
+
+def test_a_process_that_can_start_no_thread_makes_single_calls(client, name):
+    program = """
+def refuse(_):
+    raise RuntimeError("can't start new thread")
+
+threading.Thread.start = refuse
+client.increment(name)
+assert client.get(name) and not has_stream(client._gateways.streams)
+"""
+    assert run(program, name) == "" and client.get(name).value == b"1"
+
+
 SOCKETS = """
 def sockets():
     import pathlib
@@ -109,7 +144,7 @@ with client.lock(name, timeout=300) as lock, client.mirror(name) as mirror, clie
     client.put(name, "0")
     next(watch)
     for count in range(2, 12, 2):
-        while not has_stream(client._gateways.connections):
+        while not has_stream(client._gateways.streams):
             client.get(name)
         in_child(lambda: client.increment(name))
         assert client.increment(name) == count
@@ -117,7 +152,7 @@ with client.lock(name, timeout=300) as lock, client.mirror(name) as mirror, clie
         assert mirror.wait_for(lambda mirror: int(mirror[name].value) == count, 60)
     assert lock.is_held
 """
-    assert run(STREAMING + program, name, first) == "" and client.get(name).value == b"10"
+    assert run(program, name, first) == "" and client.get(name).value == b"10"
 
 
 @pytest.mark.parametrize("setting", [None, "true", "false"])
@@ -132,7 +167,7 @@ evenkeel._settings._CHANNEL_OPTIONS[:] = (dict(evenkeel._settings._CHANNEL_OPTIO
 client = evenkeel.Client(timeout=120, attempt_timeout=60)
 mirror = client.mirror(name)
 client.increment(name)
-assert has_stream(client._gateways.connections)
+assert has_stream(client._gateways.streams)
 for reuses in (False, True):
     response, browser = socket.socketpair()
     connections = sockets().keys() - {response.fileno(), browser.fileno()}
@@ -152,7 +187,7 @@ for reuses in (False, True):
     count = client.increment(name)
     assert mirror.wait_for(lambda mirror: name in mirror and int(mirror[name].value) == count, 60)
 """
-    assert run(STREAMING + SOCKETS + program, name) == ""
+    assert run(SOCKETS + program, name) == ""
 
 
 def test_children_with_many_threads_survive_a_parent_with_many(client, name, fork_support):
@@ -180,13 +215,13 @@ with client.lock(name, timeout=300), client.mirror(name):
         in_child(work)
 os._exit(0)
 """
-    assert run(STREAMING + program, name) == "" and client.get(name).value == b"160"
+    assert run(program, name) == "" and client.get(name).value == b"160"
 
 
-@pytest.mark.parametrize("streaming", ["", STREAMING])
+@pytest.mark.parametrize("streaming", ["", "evenkeel._gateways.may_keep_threads = lambda: False"])
 def test_a_fork_interrupts_a_call_that_gets_no_response(client, proxy, name, streaming, fork_support, until):
     program = f"""
-evenkeel._connections._OVERDUE_SECONDS = 60
+evenkeel._lane._SILENCE_MS_MIN = 60_000
 client = evenkeel.Client("{proxy.address}", timeout=120, attempt_timeout=60)
 client.get(name)
 evenkeel.Client(timeout=60).put(name + "/connected", "v")
@@ -374,11 +409,6 @@ def burst(calls=10):
 def finish(threads):
     for thread in threads:
         thread.join()
-
-def has_stream(connections):
-    return any(not stream.is_over for one in list(connections._all) for stream in one.shared.streams)
-
-evenkeel._stream_choice._SHARING_ATTEMPTS = evenkeel._stream_choice._WAITING_ATTEMPTS = 1
 """
 
 
@@ -387,21 +417,15 @@ evenkeel._stream_choice._SHARING_ATTEMPTS = evenkeel._stream_choice._WAITING_ATT
 )
 def test_both_sides_of_a_fork_use_the_shared_stream(client, name, first, fork, fork_support):
     program = f"""
-def fork_once_the_stream_has_closed():
-    # The stream's threads in grpcio outlive the client's own, and a child hangs if one is at work during the fork.
-    while threading.active_count() > 1:
-        time.sleep(0.02)
-    return fork_without_hooks()
-
 def work():
     finish(burst())
-    assert has_stream(client._gateways.connections)
+    assert client._gateways.streams._lanes
 
 for _ in range(2):
     work()
     in_child(work, {fork})
 """
-    assert run(BUSY + program, name, first) == "" and client.get(name).value == b"640"
+    assert run(BRIEF_STREAMS + BUSY + program, name, first) == "" and client.get(name).value == b"640"
 
 
 def test_forks_among_streamed_writes_lose_and_repeat_none(client, name, fork_support):
@@ -435,12 +459,12 @@ for _ in range(10):
 
 def test_a_child_refuses_grpcio_while_the_shared_stream_is_open(name):
     program = "client.get(name); in_child(lambda: client.get(name), ctypes.PyDLL(None).fork)"
-    assert "--lazy-apps" in run(BUSY + program, name)
+    assert "--lazy-apps" in run(program, name)
 
 
 @pytest.mark.parametrize("first", [GEVENT, EVENTLET])
 def test_green_threads_that_would_hang_get_no_shared_stream(client, name, first):
-    run(BUSY + "finish(burst()); assert not has_stream(client._gateways.connections)", name, first)
+    run(BUSY + "finish(burst()); assert not has_stream(client._gateways.streams)", name, first)
     assert client.get(name).value == b"160"
 
 
@@ -453,7 +477,7 @@ __import__("logging").getLogger("asyncio").addFilter(lambda record: "PollerCompl
 
 async def main():
     await asyncio.gather(*(shared.increment(name) for _ in range(50)))
-    assert has_stream(shared._gateways.connections())
+    assert has_stream(shared._gateways.streams())
 
 for _ in range(3):
     asyncio.run(main())
@@ -463,7 +487,7 @@ __import__("gc").collect()
 __import__("warnings").filterwarnings("ignore", "This process .* is multi-threaded")
 in_child(lambda: client.increment(name))
 """
-    assert run(BUSY + program, name) == "" and client.get(name).value == b"151"
+    assert run(program, name) == "" and client.get(name).value == b"151"
 
 
 def test_processes_from_one_snapshot_cannot_both_lead(client, name):

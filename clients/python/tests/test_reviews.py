@@ -13,7 +13,6 @@ from proxy import Proxy
 import evenkeel
 from evenkeel import _gateway_choice, _streams, aio
 from evenkeel.v3 import elections_pb2
-from evenkeel.v3 import records_pb2 as v3
 
 pytestmark = pytest.mark.parametrize("package", [evenkeel, aio])
 
@@ -48,10 +47,10 @@ def other_proxy():
 
 
 class Fake(grpc.GenericRpcHandler):
-    """Holds a write of the key `slow` until `may_respond` holds. Notes the client's end of each connection."""
+    """Holds a list of the prefix `slow` until `may_respond` holds. Notes the client's end of each connection."""
 
     def __init__(self, *options):
-        self.writers = []
+        self.callers = []
         self.observers = []
         self.may_respond = lambda: True
         self.server = grpc.server(ThreadPoolExecutor(16), [self], options=options)
@@ -61,13 +60,15 @@ class Fake(grpc.GenericRpcHandler):
     def service(self, details):
         if details.method.endswith("/Observe"):
             return grpc.unary_stream_rpc_method_handler(self.observe)
-        return None if "Health" in details.method else grpc.unary_unary_rpc_method_handler(self.write)
+        if details.method.endswith("/Stream") or "Health" in details.method:
+            return None
+        return grpc.unary_unary_rpc_method_handler(self.list)
 
-    def write(self, request, context):
-        self.writers.append((b"slow" in request, context.peer()))
+    def list(self, request, context):
+        self.callers.append((b"slow" in request, context.peer()))
         while b"slow" in request and not self.may_respond() and context.is_active():
             time.sleep(0.02)
-        return v3.WriteResponse(results=[{"version": 1}]).SerializeToString()
+        return b""
 
     def observe(self, _, context):
         self.observers.append(context)
@@ -97,24 +98,25 @@ def test_a_replaced_connection_finishes_its_calls_and_then_closes(package):
         client = package.Client(fake.address, timeout=60, attempt_timeout=30)
         observer = await call(client.observe, "key")
         await take_one(observer)
-        slow = asyncio.ensure_future(call(client.put, "slow", "v"))
-        await repeat_until(lambda: fake.writers, time.sleep, 0)
-        connections = client._gateways.connections() if package is aio else client._gateways.connections
-        [old] = [connection for connection in connections._all if connection.attempts]
-        await repeat_until(slow.done, client.put, "quick", "v")
-        assert (await slow).version == 1
+        slow = asyncio.ensure_future(call(client.page, "slow"))
+        await repeat_until(lambda: fake.callers, time.sleep, 0)
+        streams = client._gateways.streams() if package is aio else client._gateways.streams
+        attempts = [(one, attempt) for one in list(streams.connections._all) for attempt in one.attempts.copy()]
+        [old] = [connection for connection, attempt in attempts if b"slow" in attempt.request]
+        await repeat_until(slow.done, client.page, "quick")
+        assert (await slow).records == []
         await repeat_until(lambda: old.is_closed, time.sleep, 0)
         assert [context.is_active() for context in fake.observers] == [True]
         await call(client.close)
 
     fake = Fake()
     # The second replacement comes well after the first has looked at the old connection.
-    fake.may_respond = lambda: len({peer for _, peer in fake.writers}) >= 3
+    fake.may_respond = lambda: len({peer for _, peer in fake.callers}) >= 3
     try:
         asyncio.run(main())
     finally:
         fake.server.stop(0).wait()
-    assert sum(is_slow for is_slow, _ in fake.writers) == 1
+    assert sum(is_slow for is_slow, _ in fake.callers) == 1
 
 
 def test_a_watch_beyond_a_limit_of_streams_disturbs_nothing(package, monkeypatch, caplog):
@@ -125,7 +127,7 @@ def test_a_watch_beyond_a_limit_of_streams_disturbs_nothing(package, monkeypatch
             await take_one(observer)
         monkeypatch.setattr(_streams, "_SILENCE_SECONDS", 0.5)
         starved = asyncio.ensure_future(take_one(observers[2]))
-        await repeat_until(lambda: caplog.text.count("while 2 other watches") >= 2, client.put, "quick", "v")
+        await repeat_until(lambda: caplog.text.count("while 2 other watches") >= 2, client.page, "quick")
         assert [context.is_active() for context in fake.observers] == [True, True]
         await call(observers[0].close)
         assert await starved is None

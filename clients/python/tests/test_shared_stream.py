@@ -1,273 +1,411 @@
-"""The state machine of the shared stream and the choice between streams, on a simulated clock."""
+"""Both clients on the shared stream: with the cluster, and with a fake gateway for what a real one does not do."""
 
-from concurrent.futures import Future
+import asyncio
+import dataclasses
+import inspect
+import signal
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
+import grpc
 import pytest
+from google.protobuf.any_pb2 import Any
+from google.rpc import error_details_pb2, status_pb2
 
-from evenkeel._calls import Attempt
-from evenkeel._shared_stream import SharedStream
-from evenkeel._status import DISCONNECTED, SILENT, UNSENT, Code, Status
-from evenkeel._stream_choice import StreamChoice
-from evenkeel.v1.records_pb2 import GetRequest, WriteError
+import evenkeel
+from evenkeel import _calls, _gateway_choice, _lane, _request_stream, aio
+from evenkeel._shared_streams import SharedStreams
 from evenkeel.v3 import records_pb2 as v3
 
-CHECK = v3.StreamedRequest(tag=0, timeout_ms=1000)
+WRITTEN = v3.WriteResponse(results=[{"version": 1}])
 
 
-def opening_stream(now=0, metadata=()):
-    return SharedStream(metadata, lambda: None, now)
+def is_empty(request):
+    return not request.operations and not request.HasField("get")
 
 
-def finish_opening(stream, now=0):
-    assert list(take(stream, now)) == [CHECK]
-    respond(stream, now, tag=0, error={})
-    return stream
+def refusals(tags):
+    responses = [{"tag": tag, "error": {"code": 3, "reason": "EMPTY_BATCH"}} for tag in tags]
+    return v3.StreamedResponses(responses=responses).SerializeToString()
 
 
-def new_stream():
-    return finish_opening(opening_stream())
+class Fake(grpc.GenericRpcHandler):
+    """`serve` handles the stream, and `call` every other method."""
+
+    def __init__(self):
+        self.calls = []
+        self.streams = []
+        self.streamed = []
+        self.peers = set()
+        self.withdrawn = []
+        self.server = grpc.server(ThreadPoolExecutor(80), [self])
+        self.address = f"127.0.0.1:{self.server.add_insecure_port('127.0.0.1:0')}"
+        self.server.start()
+
+    def service(self, details):
+        if details.method == "/evenkeel.v3.Requests/Stream":
+            self.streams.append(dict(details.invocation_metadata))
+            return grpc.stream_stream_rpc_method_handler(self.serve, v3.StreamedRequests.FromString)
+        if "Health" in details.method:
+            return None
+        self.calls.append(details.method)
+        return grpc.unary_unary_rpc_method_handler(self.call)
+
+    def call(self, _, context):
+        return WRITTEN.SerializeToString()
+
+    def serve(self, messages, context):
+        for message in messages:
+            empty = [request.tag for request in message.requests if is_empty(request)]
+            requests = [request for request in message.requests if not is_empty(request)]
+            self.withdrawn += [tag for tag in empty if tag]
+            self.streamed += requests
+            self.peers.add(context.peer())
+            if empty:
+                yield refusals(empty)
+            if requests:
+                yield from self.respond(requests, context)
+
+    def respond(self, requests, _):
+        responses = [{"tag": request.tag, "written": WRITTEN} for request in requests]
+        yield v3.StreamedResponses(responses=responses).SerializeToString()
 
 
-def tick(stream, start, end):
-    """Ticks every 10 ms after `start`, up to `end`."""
-    for hundredths in range(round(start * 100), round(end * 100)):
-        stream.tick((hundredths + 1) / 100)
-
-
-def add(stream, now=0, timeout=2, key=b"key"):
-    get = GetRequest(key=key)
-    outcome = Future()
-    stream.add(Attempt(0, "", get.SerializeToString(), timeout, (), None, streamed=get), outcome, now)
-    return outcome
-
-
-def take(stream, now=0):
-    return v3.StreamedRequests.FromString(stream.take(now)).requests
-
-
-def respond(stream, now=0, **fields):
-    stream.received(v3.StreamedResponses(responses=[fields]).SerializeToString(), now)
-
-
-def test_a_request_gets_nine_tenths_of_what_is_left():
-    stream = new_stream()
-    for timeout in (2, 10.5, 1e12):
-        add(stream, timeout=timeout)
-    assert [request.timeout_ms for request in take(stream, 0.5)] == [1350, 9000, 2**32 - 1]
-
-
-def test_a_message_is_bounded():
-    stream = new_stream()
-    for _ in range(20):
-        add(stream, key=b"k" * 60_000)
-    assert [len(take(stream)) for _ in range(4)] == [8, 8, 4, 0]
-
-
-def test_each_request_gets_its_own_outcome():
-    stream = new_stream()
-    found, large, refused, empty = (add(stream) for _ in range(4))
-    take(stream)
-    error = WriteError(code=8, message="full", reason="DISK_FULL", metadata={"broker_id": "1"}, retry_after_ms=5000)
-    for fields in ({"tag": 3, "error": error}, {"tag": 2, "too_large": True}, {"tag": 4}, {"tag": 1, "found": {}}):
-        respond(stream, **fields)
-    assert refused.result(0) == Status(Code.RESOURCE_EXHAUSTED, "full", "DISK_FULL", {"broker_id": "1"}, 5)
-    assert [outcome.result(0) for outcome in (found, large, empty)] == [b"", None, DISCONNECTED]
-
-
-def test_the_queue_keeps_no_abandoned_request():
-    stream = new_stream()
-    add(stream)
-    add(stream)
-    stream.abandon(1)
-    assert list(stream._queued) == [2] and [request.tag for request in take(stream)] == [2]
-
-
-@pytest.mark.parametrize("step", [SharedStream.take, SharedStream.tick])
-def test_a_request_that_is_too_late_ends_unsent(step):
-    stream = new_stream()
-    late = add(stream)
-    assert not step(stream, 1) and late.result(0) is UNSENT and UNSENT.did_nothing and not stream.is_over
-
-
-def test_only_what_was_sent_is_in_doubt_when_the_stream_ends():
-    stream = new_stream()
-    sent = add(stream)
-    take(stream)
-    queued = add(stream)
-    stream.fail()
-    assert not sent.result(0).did_nothing and queued.result(0) is None and add(stream).result(0) is None
-
-
-@pytest.mark.parametrize("give_up", [lambda stream: stream.abandon(1), lambda stream: stream.tick(2)])
-def test_a_withdrawal_precedes_every_write_that_is_waiting(give_up):
-    stream = new_stream()
-    add(stream)
-    take(stream)
-    later = add(stream, 1.9)
-    give_up(stream)
-    withdrawal, request = take(stream, 2)
-    assert withdrawal == v3.StreamedRequest(tag=1, timeout_ms=1000) and request.tag == 2
-    respond(stream, 2, tag=1, error={})
-    assert not later.done() and not take(stream, 2)
-
-
-def test_an_answered_request_is_not_withdrawn():
-    stream = new_stream()
-    add(stream)
-    take(stream)
-    respond(stream, tag=1, found={})
-    stream.abandon(1)
-    assert not take(stream)
-
-
-def test_a_silent_stream_is_retired_and_finishes_its_requests():
-    stream = new_stream()
-    waiting = add(stream)
-    take(stream)
-    tick(stream, 0, 0.49)
-    assert not stream.is_retired
-    tick(stream, 0.49, 0.51)
-    assert stream.is_retired and add(stream, 0.51).result(0) is None
-    tick(stream, 0.51, 1.9)
-    assert not waiting.done() and not take(stream, 1.9)
-    respond(stream, 1.9, tag=1, found={})
-    stream.tick(1.91)
-    assert waiting.result(0) == b"" and stream.is_over
-
-
-def test_a_slow_request_costs_no_stream_while_later_ones_have_results():
-    stream = new_stream()
-    slow = add(stream)
-    take(stream)
-    tick(stream, 0, 0.49)
-    stream.end_silence()
-    tick(stream, 0.49, 2)
-    assert slow.result(0) is SILENT and not stream.is_retired
-
-
-@pytest.mark.parametrize(
-    ("response", "is_result"),
-    [
-        ({"tag": 1, "found": {}}, True),
-        ({"tag": 1, "error": {}}, True),
-        ({"tag": 1, "error": {"retry_after_ms": 0}}, False),
-        ({"tag": 2, "error": {}}, False),
-    ],
-)
-def test_a_result_is_awaited_and_asks_for_no_retry(response, is_result):
-    stream = new_stream()
-    add(stream)
-    take(stream)
-    assert stream.received(v3.StreamedResponses(responses=[response]).SerializeToString(), 0) == is_result
-
-
-def test_impatient_callers_do_not_hide_silence():
-    stream = new_stream()
-    for tenths in range(6):
-        add(stream, tenths / 10)
-        take(stream, tenths / 10)
-        tick(stream, tenths / 10, (tenths + 1) / 10)
-        stream.abandon(tenths + 1)
-    assert stream.is_retired
-
-
-@pytest.mark.parametrize("make", [opening_stream, new_stream])
-def test_a_stall_of_the_process_is_no_silence(make):
-    stream = make()
-    add(stream, timeout=60)
-    take(stream)
-    tick(stream, 10, 10.1)
-    assert not stream.is_over and not stream.is_retired
-
-
-def test_an_idle_stream_closes():
-    stream = new_stream()
-    tick(stream, 0, 0.99)
-    assert not stream.is_over and not stream.is_retired
-    stream.tick(1)
-    assert stream.is_over
-
-
-def test_a_stream_that_does_not_open_fails_with_nothing_in_doubt():
-    stream = opening_stream()
-    brief = add(stream, timeout=0.5)
-    patient = add(stream, timeout=60)
-    assert list(take(stream)) == [CHECK]
-    tick(stream, 0, 0.99)
-    assert brief.result(0) is UNSENT and not patient.done() and not take(stream, 0.99)
-    tick(stream, 0.99, 1.01)
-    assert patient.result(0) is None and stream.is_over
-
-
-def test_the_sender_yields_only_while_callers_are_returning():
-    stream = new_stream()
-    for _ in range(3):
-        add(stream)
-    assert not stream.is_filling() and take(stream)
-    add(stream)
-    assert [stream.is_filling(), stream.is_filling()] == [True, False]
-    add(stream)
-    add(stream)
-    assert not stream.is_filling()
-
-
-def choose(choice, in_flight, now=0, metadata=()):
-    return choice.choose(Attempt(0, "", b"", 2, metadata, None), in_flight, now, lambda: opening_stream(now, metadata))
+def refuse(context, code, reason):
+    detail = Any()
+    detail.Pack(error_details_pb2.ErrorInfo(domain="evenkeel", reason=reason))
+    status = status_pb2.Status(code=code.value[0], details=[detail])
+    context.set_trailing_metadata([("grpc-status-details-bin", status.SerializeToString())])
+    context.abort(code, reason)
 
 
 @pytest.fixture
-def choice():
-    """Its stream has opened at the time 0."""
-    choice = StreamChoice()
-    finish_opening(choose(choice, 32))
-    return choice
+def fake():
+    fake = Fake()
+    yield fake
+    fake.server.stop(0).wait()
 
 
-def test_eight_requests_open_a_stream_and_thirty_two_wait_for_it():
-    choice = StreamChoice()
-    assert choose(choice, 7) is None and not choice.streams
-    assert [choose(choice, 8), choose(choice, 31)] == [None, None]
-    [stream] = choice.streams
-    assert choose(choice, 32) is stream
-    finish_opening(stream)
-    assert choose(choice, 1) is stream
+@pytest.fixture
+def patient(monkeypatch):
+    """The fake shows no progress, so on a busy machine it would seem silent."""
+    monkeypatch.setattr(_lane, "_SILENCE_MS_MIN", 60_000)
 
 
-def test_an_old_stream_serves_until_its_successor_is_open(choice):
-    [old] = choice.streams
-    assert choose(choice, 8, 9.9) is old and choice.streams == [old]
-    assert [choose(choice, 8, 20), choose(choice, 32, 20)] == [old, old]
-    _, successor = choice.streams
-    finish_opening(successor, 20)
-    assert choose(choice, 1, 20) is successor and old.is_retired
+@pytest.fixture(params=[evenkeel, aio])
+def run(request):
+    """Runs `work(call)`, where `call` makes a call of a new client, and returns its result or its error."""
+
+    def run(work, *gateways, **options):
+        async def call(method, *arguments, **keywords):
+            try:
+                result = await asyncio.to_thread(getattr(client, method), *arguments, **keywords)
+                return await result if inspect.isawaitable(result) else result
+            except evenkeel.EvenkeelError as error:
+                return error
+
+        async def main():
+            asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(64))
+            try:
+                return await asyncio.wait_for(work(call), 100)
+            finally:
+                await call("close")
+
+        client = request.param.Client(*gateways, **{"timeout": 60, "attempt_timeout": 20, **options})
+        return asyncio.run(main())
+
+    return run
 
 
-def test_an_old_stream_of_a_quiet_client_gets_no_successor(choice):
-    assert choose(choice, 7, 20) is None
-    assert [stream.is_retired for stream in choice.streams] == [True]
+def put(call):
+    return call("put", "key", "value")
 
 
-def test_other_credentials_retire_a_stream(choice):
-    [old] = choice.streams
-    assert choose(choice, 32, metadata=(("authorization", "new"),)) is not old and old.is_retired
+def puts(call, count=16):
+    return asyncio.gather(*(put(call) for _ in range(count)))
 
 
-def test_the_pause_after_a_failure_counts_from_the_streams_beginning(choice):
-    choice.streams[0].fail()
-    assert choose(choice, 32, 4.9) is None and choose(choice, 32, 5)
+@pytest.mark.parametrize("reason", ["UNKNOWN_METHOD", None])
+def test_an_older_gateway_is_named_with_the_remedy(fake, reason):
+    code = grpc.StatusCode.UNIMPLEMENTED
+    fake.call = lambda _, context: refuse(context, code, reason) if reason else context.abort(code, "")
+    fake.serve = fake.call
+    with evenkeel.Client(fake.address, timeout=60) as client:
+        for call in (lambda: client.put("key", "value"), lambda: next(client.observe("key"))):
+            with pytest.raises(evenkeel.TooOld, match="older than this client; upgrade the servers first"):
+                call()
 
 
-def test_a_stream_that_fails_after_a_result_is_replaced_at_once(choice):
-    [old] = choice.streams
-    add(old)
-    take(old)
-    respond(old, tag=1, found={})
-    old.fail()
-    assert choose(choice, 32, 1) not in (None, old)
+@pytest.mark.usefixtures("patient")
+class TestWithoutSilence:
+    def test_the_first_call_takes_a_stream_that_shows_progress(self, run, fake):
+        assert run(put, fake.address).version == 1
+        assert [headers["evenkeel-progress"] for headers in fake.streams] == ["true"] and not fake.calls
+
+    def test_a_write_that_only_a_proxy_has_refused_was_not_sent(self, run, fake):
+        fake.serve = lambda _, context: context.abort(grpc.StatusCode.UNAVAILABLE, "no upstream")
+        error = run(put, fake.address, timeout=2)
+        assert isinstance(error, evenkeel.Unavailable) and "no upstream" in str(error) and not fake.calls
+
+    def test_only_stale_gets_are_single_calls_at_an_isolated_gateway(self, run, fake):
+        async def work(call):
+            return [await call("get", "key", stale=True) for _ in range(2)] + [await put(call)]
+
+        fake.serve = lambda _, context: refuse(context, grpc.StatusCode.UNAVAILABLE, "NO_LEADER")
+        fake.call = lambda *_: b""
+        *found, error = run(work, fake.address, timeout=3)
+        assert found == [None, None] and isinstance(error, evenkeel.Unavailable) and "NO_LEADER" in str(error)
+        assert fake.calls == ["/evenkeel.v2.Records/Get"] * 2
+
+    def test_a_response_that_is_too_large_is_fetched_by_a_single_call(self, run, fake):
+        def respond(requests, _):
+            yield v3.StreamedResponses(responses=[{"tag": requests[0].tag, "too_large": True}]).SerializeToString()
+
+        fake.respond = respond
+        fake.call = lambda *_: b""
+        assert run(lambda call: call("get", "key"), fake.address) is None
+        assert (len(fake.streamed), fake.calls) == (1, ["/evenkeel.v2.Records/Get"])
+
+    def test_a_write_whose_stream_ends_keeps_its_request_id_and_fence(self, run, fake):
+        def respond(requests, context):
+            if len(fake.streamed) == 1:
+                context.abort(grpc.StatusCode.UNAVAILABLE, "reset")
+            return Fake.respond(fake, requests, context)
+
+        fake.respond = respond
+        assert run(put, fake.address, fence="pool/1/2").version == 1
+        first, second = fake.streamed
+        assert (first.request_id, first.operations) == (second.request_id, second.operations)
+        assert first.fence.token == second.fence.token == 2
+
+    def test_a_refused_stream_leaves_no_write_in_doubt(self, run, fake):
+        fake.call = lambda _, context: refuse(context, grpc.StatusCode.UNAUTHENTICATED, "UNKNOWN_TOKEN")
+        fake.serve = fake.call
+        assert {type(error) for error in run(puts, fake.address)} == {evenkeel.Unauthenticated}
+
+    def test_a_closed_port_leaves_no_write_in_doubt(self, run, fake):
+        fake.server.stop(0).wait()
+        assert {type(error) for error in run(puts, fake.address, timeout=2)} == {evenkeel.Unavailable}
+
+    def test_a_sent_write_is_in_doubt_whatever_ends_the_stream(self, run, fake):
+        fake.call = lambda _, context: refuse(context, grpc.StatusCode.UNAVAILABLE, "STOPPING")
+
+        def respond(requests, context):
+            fake.serve = fake.call
+            fake.call(requests, context)
+
+        fake.respond = respond
+        assert isinstance(run(put, fake.address, timeout=3), evenkeel.OutcomeUnknown) and len(fake.streamed) == 1
+
+    def test_a_write_waits_until_its_deadline_and_is_then_withdrawn(self, run, fake, until):
+        async def work(call):
+            error = await put(call)
+            await asyncio.to_thread(until, lambda: fake.withdrawn)
+            return error
+
+        fake.respond = lambda *_: ()
+        assert isinstance(run(work, fake.address, timeout=3, attempt_timeout=5), evenkeel.OutcomeUnknown)
+        assert fake.withdrawn == [request.tag for request in fake.streamed] == [1]
+
+    def test_old_streams_and_connections_are_replaced_without_a_second_attempt(self, run, fake, monkeypatch):
+        async def work(call):
+            results = []
+            while len(fake.streams) < 8:
+                results += await puts(call)
+            return results
+
+        monkeypatch.setattr(_gateway_choice, "_REVIEW_SECONDS", (0.05, 0.05))
+        results = run(work, fake.address)
+        assert {written.version for written in results} == {1}
+        assert len(fake.streamed) + sum("Topology" not in call for call in fake.calls) == len(results)
+
+    def test_closing_ends_a_sent_write_as_unknown(self, run, fake, until):
+        async def work(call):
+            pending = asyncio.ensure_future(put(call))
+            await asyncio.to_thread(until, lambda: fake.streamed)
+            await call("close")
+            return await pending
+
+        fake.respond = lambda *_: ()
+        assert isinstance(run(work, fake.address), evenkeel.OutcomeUnknown)
+
+    def test_a_new_token_gets_a_new_stream(self, run, fake, tmp_path):
+        async def work(call):
+            await put(call)
+            file.write_text("second")
+            while fake.streams[-1]["authorization"] != "Bearer second":
+                await put(call)
+
+        file = tmp_path / "token"
+        file.write_text("first")
+        run(work, fake.address, token_file=file)
+        assert len(fake.streams) == 2 and not fake.calls
+
+    def test_large_writes_have_their_own_connection_and_huge_ones_are_single_calls(self, run, fake, monkeypatch):
+        async def work(call):
+            for size in (65_000, 66_000, 200_000):
+                await call("put", "key", "v" * size)
+
+        monkeypatch.setattr(_calls, "_STREAMED_BYTES_MAX", 100_000)
+        run(work, fake.address)
+        assert (len(fake.streamed), len(fake.peers), len(fake.calls)) == (2, 2, 1)
+
+    def test_increments_apply_once_across_a_cut(self, run, proxy, name):
+        async def count(call):
+            sums = [await call("increment", name) for _ in range(10)]
+            if 100 in sums:
+                proxy.cut()
+                proxy.restore()
+            return sums + [await call("increment", name) for _ in range(10)]
+
+        async def work(call):
+            return sorted(one for sums in await asyncio.gather(*(count(call) for _ in range(32))) for one in sums)
+
+        assert run(work, proxy.address) == list(range(1, 641))
 
 
-@pytest.mark.parametrize("end", [SharedStream.retire, lambda stream: stream.tick(1)])
-def test_a_retired_or_idle_stream_is_replaced_at_once(choice, end):
-    [old] = choice.streams
-    end(old)
-    assert choose(choice, 32, 1) not in (None, old)
+@pytest.mark.usefixtures("patient")
+def test_a_cancelled_write_is_withdrawn_before_the_next(fake, until):
+    def respond_after_withdrawal(requests, context):
+        return Fake.respond(fake, requests, context) if fake.withdrawn else ()
+
+    async def main():
+        async with aio.Client(fake.address, timeout=60, attempt_timeout=30) as client:
+            cancelled = asyncio.ensure_future(client.put("key", "first"))
+            await asyncio.to_thread(until, lambda: fake.streamed)
+            cancelled.cancel()
+            await asyncio.wait([cancelled])
+            await client.put("key", "second")
+
+    fake.respond = respond_after_withdrawal
+    asyncio.run(main())
+    first, second = fake.streamed
+    assert fake.withdrawn == [first.tag]
+    assert second.request_id.client_id == first.request_id.client_id
+    assert second.request_id.sequence == first.request_id.sequence + 2
+
+
+@pytest.mark.usefixtures("patient")
+def test_writes_that_were_cancelled_unsent_need_no_barrier(fake, until):
+    async def main():
+        async with aio.Client(fake.address, timeout=60, attempt_timeout=30) as client:
+            cancelled = [asyncio.ensure_future(client.put("key", "first")) for _ in range(3)]
+            await asyncio.to_thread(until, lambda: fake.streams)
+            for task in cancelled:
+                task.cancel()
+            await asyncio.wait(cancelled)
+            may_open.set()
+            await client.put("key", "second")
+
+    may_open = threading.Event()
+    serve = fake.serve
+    fake.serve = lambda *arguments: may_open.wait(60) and serve(*arguments)
+    asyncio.run(main())
+    assert [request.operations[0].put.value for request in fake.streamed] == [b"second"]
+
+
+@pytest.mark.usefixtures("patient")
+def test_a_task_can_write_while_its_loop_ends(fake):
+    async def clean_up_at_the_end():
+        try:
+            await asyncio.Event().wait()
+        finally:
+            written.append(await client.put("key", "last"))
+
+    async def main():
+        task = asyncio.create_task(clean_up_at_the_end())
+        await client.put("key", "first")
+        return task
+
+    written = []
+    client = aio.Client(fake.address, timeout=60, attempt_timeout=30)
+    asyncio.run(main())
+    asyncio.run(client.close())
+    assert [one.version for one in written] == [1]
+
+
+@pytest.mark.usefixtures("patient")
+def test_a_signal_handler_can_write_while_its_thread_holds_the_lanes(fake, monkeypatch):
+    def enqueue_and_signal(*arguments):
+        enqueue(*arguments)
+        signal.raise_signal(signal.SIGUSR1)
+
+    enqueue = _lane.Lane.enqueue
+    monkeypatch.setattr(_lane.Lane, "enqueue", enqueue_and_signal)
+    with evenkeel.Client(fake.address, timeout=60, attempt_timeout=30) as client:
+        before = signal.signal(signal.SIGUSR1, lambda *_: client.put("key", "handler"))
+        try:
+            client.put("key", "value")
+        finally:
+            signal.signal(signal.SIGUSR1, before)
+    assert (len(fake.streamed), len(fake.calls)) == (1, 1)
+
+
+@pytest.mark.usefixtures("patient")
+def test_a_client_that_nobody_holds_closes_its_stream(fake, until, monkeypatch):
+    ended = threading.Event()
+    serve = fake.serve
+    fake.serve = lambda messages, context: context.add_callback(ended.set) and serve(messages, context)
+    monkeypatch.setattr(_gateway_choice, "_REVIEW_SECONDS", (600, 600))
+    evenkeel.Client(fake.address, timeout=60).put("key", "value")
+    until(ended.is_set)
+
+
+def comparable(result, name):
+    """Leaves out what differs between two keys with the same history."""
+    if isinstance(result, list):
+        return [comparable(one, name) for one in result]
+    if isinstance(result, Exception):
+        return type(result), result.reason, sorted(result.metadata), str(result).replace(name, "").split("revision")[0]
+    if not dataclasses.is_dataclass(result):
+        return result
+    varying = ("key", "partition", "position", "revision", "token", "expires_in")
+    return {field: bool(value) if field in varying else comparable(value, name) for field, value in vars(result).items()}
+
+
+@pytest.mark.parametrize("is_fenced", [False, True])
+def test_results_and_errors_are_those_of_single_calls(run, client, name, monkeypatch, is_fenced):
+    def outcomes(key, is_streamed, fence):
+        large = key + "/large"
+        client.put(large, "v" * 70_000)
+        script = [
+            ("get", key),
+            ("delete", key),
+            ("touch", key),
+            ("put", key, "1"),
+            ("batch", [evenkeel.Put(key, "1", evenkeel.ABSENT)]),
+            ("increment", key),
+            ("set_ttl", key, 600),
+            ("set_ttl", key, 0),
+            ("update", key, "text"),
+            ("increment", key),
+            ("get", key),
+            ("batch", [evenkeel.Get(key), evenkeel.Put(key, "v", ttl=600), evenkeel.Check(key)]),
+            ("batch", [evenkeel.Put(key, "v"), evenkeel.Delete(key)]),
+            ("batch", []),
+            ("get", ""),
+            ("put", "", "v"),
+            ("put", "k" * 10_000, "v"),
+            ("get", large),
+            ("batch", [evenkeel.Get(large)]),
+        ]
+
+        async def work(call):
+            return [await call(*words) for words in script] + [await call("get", key + "/none", stale=True)]
+
+        with monkeypatch.context() as patch:
+            patch.setattr(_request_stream, "_outcome", record)
+            if not is_streamed:
+                patch.setattr(SharedStreams, "enqueue", lambda *_: None)
+            return comparable(run(work, fence=fence), key)
+
+    finished = []
+    finish = _request_stream._outcome
+
+    def record(response):
+        finished.append(response.tag)
+        return finish(response)
+
+    with client.lock(name, timeout=300) as lock:
+        fence = f"{name}/0/{lock.token}" if is_fenced else ""
+        assert outcomes(f"{name}/a", True, fence) == outcomes(f"{name}/b", False, fence) and len(finished) == 20

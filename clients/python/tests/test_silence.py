@@ -9,6 +9,8 @@ from proxy import Proxy
 
 import evenkeel
 from evenkeel import aio
+from evenkeel._connections import Connections
+from evenkeel._status import SILENT
 
 pytestmark = pytest.mark.parametrize("package", [evenkeel, aio])
 
@@ -41,19 +43,28 @@ def increment_twice(package, proxies, name, between):
 
 
 @pytest.mark.parametrize("addresses", [1, 2])
-def test_a_call_leaves_a_silent_gateway(package, proxies, name, addresses, monkeypatch):
-    results = []
-    ended = evenkeel._connections.Connections.ended
-
-    def record(*arguments):
-        result = ended(*arguments)
-        results.append(result)
-        return result
-
-    monkeypatch.setattr(evenkeel._connections.Connections, "ended", record)
+def test_a_call_leaves_a_silent_gateway(package, proxies, name, addresses):
     assert increment_twice(package, proxies[:addresses], name, Proxy.silence) == 2
-    # The probe has ended the attempt, not its timeout.
-    assert results[-2] is evenkeel._status.SILENT
+
+
+def test_a_single_call_leaves_a_silent_gateway(package, proxy, name, monkeypatch):
+    def record(*arguments):
+        results.append(ended(*arguments))
+        return results[-1]
+
+    async def run():
+        client = package.Client(proxy.address, timeout=100, attempt_timeout=50)
+        await done(client.page(name))
+        proxy.silence()
+        assert (await done(client.page(name))).records == []
+        await done(client.close())
+
+    results = []
+    ended = Connections.ended
+    monkeypatch.setattr(Connections, "ended", record)
+    asyncio.run(run())
+    # The stream's verdict has ended the attempt, not its timeout.
+    assert results[-2] is SILENT
 
 
 def test_a_call_stays_if_every_gateway_is_slow(package, proxies, name):

@@ -8,23 +8,30 @@ from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import grpc
 from google.protobuf.message import Message
 
 from evenkeel import _tls_problem, errors
 from evenkeel._gateway_choice import GatewayChoice, SearchBackoff
+from evenkeel._process import Process, this_process
+from evenkeel._request_ids import RequestIds
 from evenkeel._settings import Settings
-from evenkeel._status import CLOSED, Status
+from evenkeel._status import CLOSED, TOO_LARGE, Status
 from evenkeel.v1.records_pb2 import GetRequest
 from evenkeel.v2.records_pb2 import ListResponse
 from evenkeel.v3.records_pb2 import WriteRequest
 
-# A larger request would hold up others on the shared stream.
-LARGE_BYTES = 64 << 10
+# A larger write takes a stream on a connection of its own, since other requests would wait for it.
+SMALL_BYTES_MAX = 64 << 10
+# A batch beyond these is a single call. It may exceed the gateway's limits for a message, which would end a stream.
+_STREAMED_BYTES_MAX = 4 << 20
+_STREAMED_OPERATIONS_MAX = 100_000
+# A request waits on a stream for at most this long, even if its call has no deadline.
+_STREAMED_SECONDS_MAX = 3600
 # A large request gets the time that it takes at this rate.
-BYTES_PER_SECOND_MIN = 512 << 10
+_BYTES_PER_SECOND_MIN = 512 << 10
 # An attempt with a large record gets so many attempt timeouts. By default that is enough for 1 MiB at 1 Mbit/s.
 _LARGE_RECORD_TIMEOUTS = 6
 # However short a wait is, the cluster gets this long to say whether a lock is free.
@@ -37,6 +44,7 @@ RECONNECTS = (("evenkeel-reconnects", "true"),)
 _HEADERS = {
     "v1.Pools/Join": (("evenkeel-confirms-offers", "true"),),
     "v1.Pools/WatchPool": (("evenkeel-progress", "true"),),
+    "v3.Requests/Stream": (("evenkeel-progress", "true"),),
 }
 _CLOCK = getattr(time, "CLOCK_MONOTONIC" if sys.platform == "darwin" else "CLOCK_BOOTTIME", None)
 # Monotonic seconds. They include the time that the machine was suspended, as a lease needs.
@@ -75,7 +83,7 @@ class Wait:
         )
 
 
-class Lane(Enum):
+class Purpose(Enum):
     """What a connection carries."""
 
     CALLS = auto()
@@ -83,13 +91,14 @@ class Lane(Enum):
     WATCHES = auto()
     # Only those of a client whose calls could hold them up.
     RENEWALS = auto()
+    LARGE_WRITES = auto()
 
 
 class Route(NamedTuple):
     """One of the connections to a gateway."""
 
     gateway: int
-    lane: Lane = Lane.CALLS
+    purpose: Purpose = Purpose.CALLS
 
 
 @dataclass(eq=False, slots=True)
@@ -102,19 +111,28 @@ class Attempt:
     timeout: float | None
     metadata: tuple[tuple[str, str], ...]
     identity: object
-    lane: Lane = Lane.CALLS
-    # Whether it counts towards opening the shared stream.
-    is_get_or_write: bool = False
-    # Whether it ends early if its gateway turns out to be silent.
+    purpose: Purpose = Purpose.CALLS
+    # Whether a single call ends early if a shared stream finds its gateway silent.
     is_watched: bool = False
-    # Its form on the shared stream, if it may go there. The result is then `None` if it needs a single call after all.
-    streamed: GetRequest | WriteRequest | None = None
     # Whether a watch has had its first response.
     is_answered: bool = False
 
+    # Its form on a shared stream, if it goes there. Its result is then `None` if it needs a single call after all.
+    streamed: GetRequest | WriteRequest | None = None
+    # On a stream it waits until then, whatever its timeout.
+    deadline: float = math.inf
+    # How many gateways have turned the call away in this round. The lane chooses the gateway, and sets it afterwards.
+    offset: int = 0
+    # It was also sent on a stream that has ended without its response.
+    was_lost: bool = False
+    # It has ended in its lane's queue.
+    is_unsent: bool = False
+    # Replaces the stream that has responded with an error.
+    replace_stream: Callable[[], None] | None = None
+
     @property
     def route(self) -> Route:
-        return Route(self.gateway, self.lane)
+        return Route(self.gateway, self.purpose)
 
     @property
     def is_long_poll(self) -> bool:
@@ -147,13 +165,19 @@ class Calls:
             raise ValueError("timeout and attempt_timeout must be above 0 seconds")
         self.settings = settings
         self.timeout = timeout
-        self._attempt_timeout = attempt_timeout
+        self.attempt_timeout = attempt_timeout
         self.choice = GatewayChoice(len(settings.addresses))
         self.search_backoffs = [SearchBackoff() for _ in settings.addresses]
         self._in_flight: set[Attempt] = set()
         # Set for good once the client has been busy, or has listed. On a slow link, a page would hold up renewals
         # for seconds.
         self._separates_renewals = False
+        self._request_ids: dict[Process, RequestIds] = {}
+
+    def request_ids(self) -> RequestIds:
+        """A forked child has its own."""
+        process = this_process()
+        return self._request_ids.get(process) or self._request_ids.setdefault(process, RequestIds(process.idle_ids))
 
     def call[Response: Message](
         self,
@@ -167,8 +191,11 @@ class Calls:
     ) -> Steps[Response]:
         """A write has a `doubt`. A get or a write has a `streamed` form."""
         timeout = self.timeout if timeout is None else min(timeout, self.timeout)
-        attempt_timeout = min(self._attempt_timeout, timeout / 2)
+        attempt_timeout = min(self.attempt_timeout, timeout / 2)
         encoded = request.SerializeToString()
+        has_too_many = isinstance(streamed, WriteRequest) and len(streamed.operations) > _STREAMED_OPERATIONS_MAX
+        if has_too_many or len(encoded) > _STREAMED_BYTES_MAX:
+            streamed = None
         result, _ = yield from self.retry(method, encoded, timeout, attempt_timeout, doubt, streamed)
         return response.FromString(result)
 
@@ -177,7 +204,7 @@ class Calls:
         method = "v3.Records/List"
         encoded = request.SerializeToString()
         deadline = now() + self.timeout
-        attempt_timeout = min(self._attempt_timeout, self.timeout / 2)
+        attempt_timeout = min(self.attempt_timeout, self.timeout / 2)
         result, _ = yield from self.retry(method, encoded, self.timeout, attempt_timeout, None, pace=pace)
         page = ListResponse.FromString(result)
         if page.records or not page.next_page_token:
@@ -197,13 +224,13 @@ class Calls:
     ) -> Steps[tuple[bytes, float]]:
         """Returns the encoded response, and when the attempt that got it was sent."""
         deadline = now() + timeout
-        first_wait = max(attempt_timeout, min(len(encoded) / BYTES_PER_SECOND_MIN, timeout / 2))
+        first_wait = max(attempt_timeout, min(len(encoded) / _BYTES_PER_SECOND_MIN, timeout / 2))
         first_gateway = self.choice.current
         gateway = first_gateway
         gateway_count = len(self.settings.addresses)
         failures = 0
         cause = None
-        # With a large record, the first attempt waits this long, and does not probe the gateway.
+        # With a large record, the first attempt waits this long, even if the gateway seems silent.
         silence = _LARGE_RECORD_TIMEOUTS * attempt_timeout if pace == "large" else 0
         writes = doubt is not None
         doubt = doubt or Doubt()
@@ -214,25 +241,37 @@ class Calls:
             # A response may only be late, and a retry adds to the load. So attempts get longer.
             wait = max(min(max(first_wait, silence), deadline - sent), 0.001)
             attempt = self.attempt(gateway, method, encoded, wait)
-            attempt.is_watched = not silence and not attempt.is_long_poll
-            attempt.is_get_or_write = streamed is not None
-            attempt.streamed = streamed if len(encoded) <= LARGE_BYTES else None
+            # Only once, so that a wrong verdict cannot keep a call from succeeding.
+            attempt.is_watched = not silence and not attempt.is_long_poll and len(encoded) <= SMALL_BYTES_MAX
+            attempt.streamed = streamed
+            attempt.deadline = min(deadline, sent + _STREAMED_SECONDS_MAX)
+            attempt.offset = failures % gateway_count
             if pace:
                 attempt.metadata += (("evenkeel-pace", "start" if silence and pace == "continue" else pace),)
             # A new connection may be refused, so every other round of the gateways uses the usual ones.
             if self._separates_renewals and method in _RENEWALS and failures // gateway_count % 2 == 0:
-                attempt.lane = Lane.RENEWALS
+                attempt.purpose = Purpose.RENEWALS
             if writes and earlier is None:
                 doubt.since = sent
-            result = yield from self._await(attempt, sent)
+            try:
+                result, streamed = yield from self._await(attempt, sent)
+            finally:
+                # Also if the caller has given up.
+                if attempt.is_unsent and not attempt.was_lost:
+                    doubt.since = earlier
+            gateway = attempt.gateway
+            if not failures:
+                first_gateway = gateway
             if not isinstance(result, Status):
                 self.choice.succeeded(gateway, first_gateway, now())
                 return result, sent
             status = result
             address = self.settings.addresses[gateway]
-            if status is CLOSED or status.did_nothing:
-                # A leader that has the request id gives the outcome of an earlier attempt. Other refusals leave it open.
-                doubt.since = None if status.is_verdict else earlier
+            if status.is_verdict:
+                # A leader that has the request id gives the outcome of an earlier attempt. Other refusals do not.
+                doubt.since = None
+            elif (status is CLOSED or status.did_nothing) and not attempt.was_lost:
+                doubt.since = earlier
             if status is CLOSED:
                 raise _given_up(status, doubt, f"{method} has ended")
             is_timeout = status.code == grpc.StatusCode.DEADLINE_EXCEEDED
@@ -249,7 +288,7 @@ class Calls:
                 # A client that has worked before may be in the middle of a rotation.
                 if len(tls_problems) == gateway_count and not self.choice.has_succeeded and doubt.since is None:
                     raise errors.Unavailable(tls_problems[gateway])
-            self.choice.failed(gateway, sent, now())
+            self._note_failure(attempt, sent)
             gateway = self.choice.following(gateway)
             failures += 1
             untried = failures < gateway_count and not status.is_overload
@@ -259,33 +298,48 @@ class Calls:
                 raise _given_up(cause[0], doubt, "; ".join(causes))
             yield pause
 
+    def may_be_about_tls(self, status: Status) -> bool:
+        """Whether a failure to connect shows a problem with TLS, or is worth a probe for one."""
+        if status.reason:
+            return False
+        if self.settings.pem:
+            return _tls_problem.explain(status.message) is not None
+        return not self.choice.has_succeeded and "Socket closed" in status.message
+
     def _tls_problem(self, status: Status, address: str, timeout: float) -> Steps[str | None]:
-        if status.reason or not status.did_nothing:
+        if not status.did_nothing or not self.may_be_about_tls(status):
             return None
         if self.settings.pem:
             return _tls_problem.explain(status.message)
-        if self.choice.has_succeeded or "Socket closed" not in status.message or timeout <= 0:
-            return None
-        return _tls_problem.ONLY_TLS if (yield Probe(address, timeout)) else None
+        return _tls_problem.ONLY_TLS if timeout > 0 and (yield Probe(address, timeout)) else None
 
-    def _await(self, attempt: Attempt, sent: float) -> Steps[bytes | Status]:
+    def _await(self, attempt: Attempt, sent: float) -> Steps[tuple[bytes | Status, GetRequest | WriteRequest | None]]:
+        """Returns the result, and the streamed form for the call's next attempt."""
         self._in_flight.add(attempt)
         if len(self._in_flight) >= _BUSY_ATTEMPTS:
             self._separates_renewals = True
+        streamed = attempt.streamed
         try:
             result: bytes | Status | None = yield attempt
-            if result is None:
-                attempt.streamed = None
-                if attempt.timeout:
-                    attempt.timeout = max(sent + attempt.timeout - now(), 0.001)
-                return cast("bytes | Status", (yield attempt))
+            if result is not None and result is not TOO_LARGE:
+                return result, streamed
+            attempt.streamed = None
+            attempt.timeout = max(min(attempt.timeout or math.inf, attempt.deadline - now()), 0.001)
+            return (yield attempt), None if result is TOO_LARGE else streamed
         except GeneratorExit:
             # A caller whose own timeout is shorter than the attempt's would stay with a silent gateway for ever.
-            self.choice.failed(attempt.gateway, sent, now())
+            if attempt.streamed is None:
+                self.choice.failed(attempt.gateway, sent, now())
             raise
         finally:
             self._in_flight.discard(attempt)
-        return result
+
+    def _note_failure(self, attempt: Attempt, sent: float) -> None:
+        """If a stream has not responded, its lane decides whether to leave the gateway."""
+        if attempt.streamed is None:
+            self.choice.failed(attempt.gateway, sent, now())
+        elif attempt.replace_stream and self.choice.failed(attempt.gateway, sent, now()):
+            attempt.replace_stream()
 
     def attempt(self, gateway: int, method: str, request: bytes, timeout: float | None) -> Attempt:
         self.settings.reload()

@@ -5,7 +5,7 @@ import random
 
 # A gateway where a call has succeeded so recently still works, whatever happens to another call.
 _RECENT_SECONDS = 0.2
-# The least and the greatest time between two reviews.
+# The least and the greatest time between two reviews, and age of a shared stream.
 _REVIEW_SECONDS = (10.0, 20.0)
 # A client with one address replaces its connection once in so many reviews.
 _REVIEWS_PER_REPLACEMENT = 20
@@ -14,6 +14,10 @@ _INTERVALS_PER_RETURN_MAX = 16
 # The first and the longest pause between two new connections to the address of an isolated gateway.
 _SEARCH_PAUSE_SECONDS_MIN = 0.25
 _SEARCH_PAUSE_SECONDS_MAX = 4
+
+
+def review_interval() -> float:
+    return random.uniform(*_REVIEW_SECONDS)
 
 
 class GatewayChoice:
@@ -29,8 +33,8 @@ class GatewayChoice:
     def has_succeeded(self) -> bool:
         return bool(self._succeeded_at)
 
-    def following(self, gateway: int) -> int:
-        return self.order[(self.order.index(gateway) + 1) % len(self.order)]
+    def following(self, gateway: int, steps: int = 1) -> int:
+        return self.order[(self.order.index(gateway) + steps) % len(self.order)]
 
     def before_current(self) -> list[int]:
         return self.order[: self.order.index(self.current)]
@@ -41,11 +45,12 @@ class GatewayChoice:
         if gateway != first and self.current == first:
             self.current = gateway
 
-    def failed(self, gateway: int, sent: float, now: float) -> None:
-        """Stays while other calls succeed there. The failure may concern only one partition."""
-        succeeded_at = self._succeeded_at.get(gateway, -math.inf)
-        if succeeded_at < min(sent, now - _RECENT_SECONDS):
+    def failed(self, gateway: int, sent: float, now: float) -> bool:
+        """Returns whether it leaves. It stays while other calls succeed there, since one partition may be the cause."""
+        leaves = self._succeeded_at.get(gateway, -math.inf) < min(sent, now - _RECENT_SECONDS)
+        if leaves:
             self.leave(gateway)
+        return leaves
 
     def leave(self, gateway: int) -> None:
         if self.current == gateway:
@@ -62,7 +67,7 @@ class Reviews:
 
     def __init__(self, choice: GatewayChoice, now: float) -> None:
         self._choice = choice
-        self._due_at = now + random.uniform(*_REVIEW_SECONDS)
+        self._due_at = now + review_interval()
         self._count = 0
         # Where the last review has taken the client.
         self._returned_to: int | None = None
@@ -78,7 +83,7 @@ class Reviews:
         """The gateways to try with a new connection, in order. Empty unless a review is due and has work."""
         if now < self._due_at:
             return []
-        self._due_at = now + random.uniform(*_REVIEW_SECONDS)
+        self._due_at = now + review_interval()
         self._count += 1
         # A gateway may pass the review and yet fail calls, so each return to it costs some.
         if self._returned_to is not None:

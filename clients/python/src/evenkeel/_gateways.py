@@ -1,10 +1,11 @@
 """Blocking connections to the gateways."""
 
+import queue
 import threading
 import time
 from collections.abc import Callable, Coroutine, Iterator
-from concurrent import futures
 from contextlib import ExitStack, closing, suppress
+from functools import partial
 from typing import Any, Self, cast
 
 import grpc
@@ -16,12 +17,13 @@ from evenkeel._grpcio_private import close_channel
 from evenkeel._handle import Handle
 from evenkeel._holdings import Holdings
 from evenkeel._home import Home
-from evenkeel._process import this_process
+from evenkeel._process import IsBrief, this_process
+from evenkeel._request_stream import Outcome
 from evenkeel._settings import Settings
-from evenkeel._shared_stream import Outcome, SharedStream, opening
+from evenkeel._shared_streams import Carrier, SharedStreams
 from evenkeel._status import CLOSED, DISCONNECTED, Status
 from evenkeel._streams import ENDED, Feed
-from evenkeel._threads import is_uwsgi_master, need_threads, spawn
+from evenkeel._threads import is_uwsgi_master, may_keep_threads, need_threads, spawn
 from evenkeel._tls_problem import accepts_only_tls
 from evenkeel._watchdog import Watchdog
 
@@ -42,7 +44,7 @@ class _Connection(Connection):
         this_process().connections.add(self)
 
     def enter(self, attempt: Attempt) -> None:
-        """Precedes `call` or `share`. `finish` must follow."""
+        """Precedes `call`. `finish` must follow."""
         with self._entry:
             self.uses[attempt] = not attempt.is_long_poll
             self._has_been_used = True
@@ -60,27 +62,27 @@ class _Connection(Connection):
         except ValueError:
             return DISCONNECTED
 
-    def share(self, stream: SharedStream, attempt: Attempt, sent: float) -> Outcome:
-        outcome: futures.Future[Outcome] = futures.Future()
-        tag = stream.add(attempt, outcome, sent)
-        try:
-            return outcome.result()
-        finally:
-            stream.abandon(tag)
-
-    def stream(self, attempt: Attempt, messages: Iterator[bytes] | None = None) -> Any:
+    def _stream(self, attempt: Attempt, is_brief: IsBrief, start: Callable[..., Any]) -> Any:
         """A thread of grpcio waits for its responses until it ends, even while nobody reads them."""
         with self._entry:
-            method = self.channel.stream_stream if messages else self.channel.unary_stream
-            call = method(attempt.path)(messages or attempt.request, timeout=attempt.timeout, metadata=attempt.metadata)
-            self.uses[attempt] = False
+            call = start(timeout=attempt.timeout, metadata=attempt.metadata)
+            self.uses[attempt] = is_brief
             self._has_been_used = True
             if not call.add_callback(lambda: self.uses.pop(attempt)):
                 del self.uses[attempt]
             return call
 
+    def share(
+        self, attempt: Attempt, messages: Iterator[bytes], receive: Callable[[bytes], object], is_brief: IsBrief
+    ) -> Any:
+        """The thread of grpcio that gets a message calls `receive`, which saves a hand-off to the call's reader."""
+        with self._entry:
+            method = self.channel.stream_stream(attempt.path, response_deserializer=receive)
+            return self._stream(attempt, is_brief, partial(method, messages))
+
     def watch(self, attempt: Attempt) -> Any:
-        call = self.stream(attempt)
+        with self._entry:
+            call = self._stream(attempt, False, partial(self.channel.unary_stream(attempt.path), attempt.request))
         self.watches.add(attempt)
         if not call.add_callback(lambda: self.watches.discard(attempt)):
             self.watches.discard(attempt)
@@ -105,72 +107,128 @@ class _Connection(Connection):
                 close_channel(self.channel)
 
 
+def _try_to_spawn(work: Callable[..., object], *arguments: object) -> bool:
+    # An interpreter that is exiting starts no threads.
+    with suppress(RuntimeError):
+        if not is_uwsgi_master():
+            spawn("connection", work, *arguments)
+            return True
+    return False
+
+
 class _Connections(Connections[_Connection]):
     _kind = _Connection
 
-    def _start(self, work: Coroutine[None, None, None]) -> None:
-        # An interpreter that is exiting starts no threads.
-        with suppress(RuntimeError):
-            if not is_uwsgi_master():
-                spawn("connection", _finish, work)
-                return
-        work.close()
+    def start(self, work: Coroutine[None, None, None]) -> bool:
+        if not (has_started := _try_to_spawn(_finish, work)):
+            work.close()
+        return has_started
 
-    async def _sleep(self, seconds: float) -> None:
+    async def sleep(self, seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251  # it has a thread of its own
 
-    def _open_shared(self, connection: _Connection, attempt: Attempt) -> SharedStream | None:
-        woken = threading.Event()
-        stream = SharedStream(attempt.metadata, woken.set, now())
 
-        def messages() -> Iterator[bytes]:
-            while not stream.is_over:
-                woken.wait()
-                woken.clear()
-                yield from connection.messages(stream)
+class _SharedStreams(SharedStreams[_Connection]):
+    """A request passes from its caller to grpcio's sender, and its response from grpcio's poller to the caller."""
 
-        def receive() -> None:
-            try:
-                with suppress(grpc.RpcError, ValueError):
-                    for message in call:
-                        connection.received(stream, message)
-            finally:
-                stream.fail()
+    def __init__(self, calls: Calls) -> None:
+        super().__init__(calls, _Connections(calls))
+        # The threads that are making an attempt.
+        self.callers: set[int] = set()
 
-        if is_uwsgi_master():
+    def exchange(self, attempt: Attempt, done: queue.SimpleQueue[None]) -> Outcome:
+        if not (queued := self.enqueue(attempt, partial(done.put, None))):
             return None
         try:
-            need_threads("stream")
-            call = connection.stream(opening(attempt), messages())
-            spawn("connection", _finish, self._tick(connection, stream, call))
-            spawn("connection", receive)
-        except errors.EvenkeelError, RuntimeError, ValueError:
-            # Threads would hang, or the interpreter is exiting, or the channel is closed.
-            stream.fail()
-        return stream
+            done.get(timeout=max(attempt.deadline - now(), 0))
+        except queue.Empty:
+            pass
+        finally:
+            outcome = self.finish(attempt, *queued)
+        return outcome
+
+    def _start(self, carrier: Carrier[_Connection]) -> bool:
+        woken: queue.SimpleQueue[None] = queue.SimpleQueue()
+        carrier.stream.wake = partial(woken.put, None)
+        return _try_to_spawn(self._carry, carrier, woken)
+
+    def _carry(self, carrier: Carrier[_Connection], woken: queue.SimpleQueue[None]) -> None:
+        def receive(message: bytes) -> bool:
+            self._received(carrier, message)
+            # grpcio takes `None` for a failure.
+            return True
+
+        def is_brief() -> bool:
+            with self._lock:
+                return carrier.lane.has_work_for(carrier.stream)
+
+        status = ENDED
+        try:
+            # In one step, so that no fork closes the connection before the stream is on it.
+            with self.connections.process.entry:
+                if carrier.stream.is_closed or not self.connections.is_active:
+                    return
+                messages = self._messages(carrier, woken)
+                carrier.call = self._connect(carrier).share(carrier.attempt, messages, receive, is_brief)
+            # The lane may have closed it before there was a call to cancel.
+            if carrier.stream.is_closed:
+                carrier.call.cancel()
+            # grpcio reads a message only when it is asked for one.
+            for _ in carrier.call:
+                pass
+        except grpc.RpcError as error:
+            status = Status.of(error)
+        except ValueError:
+            status = DISCONNECTED
+        except errors.EvenkeelError, RuntimeError:
+            # grpcio cannot work in this process, which a single call tells its caller, or it can start no thread.
+            with self._lock:
+                carrier.lane.give_up()
+        if connection := carrier.connection:
+            self._ended(carrier, connection, status)
+            if carrier.has_own_connection and self.connections.is_active:
+                _finish(connection.close())
+
+    def _messages(self, carrier: Carrier[_Connection], woken: queue.SimpleQueue[None]) -> Iterator[bytes]:
+        while True:
+            message = self._take(carrier)
+            if carrier.stream.is_closed:
+                return
+            if message:
+                yield message
+            else:
+                woken.get()
 
 
 class Gateways:
     def __init__(self, calls: Calls) -> None:
         self.calls = calls
         self.holdings = Holdings()
-        self._connections = _Connections(calls)
+        self._streams = _SharedStreams(calls)
         self._closed = False
 
+    def __del__(self) -> None:
+        self._streams.stop_soon()
+
     @property
-    def connections(self) -> _Connections:
-        """A forked child has its own."""
+    def streams(self) -> _SharedStreams:
+        """A forked child has its own, with their connections."""
         process = this_process()
-        if self._connections.process is not process:
+        if self._streams.connections.process is not process:
             with process.entry:
-                if self._connections.process is not process:
-                    self._connections = _Connections(self.calls)
-        return self._connections
+                if self._streams.connections.process is not process:
+                    self._streams = _SharedStreams(self.calls)
+        return self._streams
+
+    @property
+    def connections(self) -> Connections[_Connection]:
+        return self.streams.connections
 
     def close(self) -> None:
         """Releases what the client holds, and then disconnects."""
         self.holdings.release(self.calls.timeout)
         self._closed = True
+        self.streams.stop()
         _finish(self.connections.close())
 
     def run[T](self, steps: Steps[T]) -> T:
@@ -191,22 +249,41 @@ class Gateways:
                 else:
                     time.sleep(step)
 
-    def send(self, attempt: Attempt) -> Outcome:
-        connections = self.connections
+    def send(self, attempt: Attempt, done: queue.SimpleQueue[None] | None = None) -> Outcome:
+        """Anything that is put into `done` gives up a wait for a shared stream."""
+        streams = self.streams
+        streams.connections.admit()
+        caller = threading.get_ident()
+        # A signal handler may interrupt an attempt whose thread holds a lock that the streams need.
+        if caller in streams.callers or self._closed or not may_keep_threads():
+            return None if attempt.streamed is not None else self._call(streams, attempt, may_stream=False)
+        try:
+            streams.callers.add(caller)
+            if attempt.streamed is None:
+                return self._call(streams, attempt, may_stream=True)
+            return streams.exchange(attempt, done or queue.SimpleQueue())
+        finally:
+            streams.callers.discard(caller)
+
+    def _call(self, streams: _SharedStreams, attempt: Attempt, may_stream: bool) -> bytes | Status:
+        connections = streams.connections
         with ExitStack() as cleanup:
             # In one step, so that no fork closes the connection before the attempt is on it.
             with connections.process.entry:
-                connection, sent = connections.begin(attempt)
-                cleanup.callback(connections.finish, connection, attempt)
+                connection = connections.begin(attempt)
+                cleanup.callback(connection.finish, attempt)
                 # Only now, since `close` may have come before there was a connection to close.
                 if self._closed:
                     return CLOSED
-                stream = connections.shared(connection, attempt)
                 connection.enter(attempt)
-            if stream:
-                return connections.ended_shared(connection, connection.share(stream, attempt, sent), sent)
-            connections.watch(connection)
-            return connections.ended(connection, connection.call(attempt), None if attempt.is_long_poll else sent)
+            sent = now()
+            result = None
+            lane = streams.begin_single(attempt) if may_stream else None
+            try:
+                result = connection.call(attempt)
+            finally:
+                streams.end_single(lane, sent, result)
+            return streams.ended_single(connection, sent, result, may_stream)
 
 
 class Stream[T](Handle):

@@ -1,17 +1,18 @@
 """The calls on records, as steps without I/O."""
 
 import copy
+import math
 import os
 import re
-import secrets
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 from evenkeel import errors
-from evenkeel._calls import Calls, Doubt, Steps
-from evenkeel._process import this_process
+from evenkeel._calls import Calls, Doubt, Steps, now
+from evenkeel._request_ids import Barrier, Loan, RequestId
 from evenkeel._streams import ChangeFeed
 from evenkeel.records import (
+    PRESENT,
     Check,
     Colocation,
     Cursor,
@@ -36,7 +37,10 @@ from evenkeel.v1 import records_pb2 as v1
 from evenkeel.v2 import records_pb2 as v2
 from evenkeel.v3 import records_pb2 as v3
 
+_WRITE = "v3.Records/Write"
 _WRITE_NO_RECORD = (Delete, Check, Touch, Get)
+# A write that is refused for one of these reasons has reached its partition's log.
+_LOGGED_REASONS = ("PRECONDITION_FAILED", "SUPERSEDED", "REQUEST_ID_REUSED")
 _LOCK_ENDED = "the lock has expired or passed on; nothing was written"
 # A gateway names an operation only at the start of a message. What follows may quote keys.
 _OPERATION = re.compile(r"^((?:precondition of )?operation |operations\[)([1-9][0-9]*)")
@@ -63,6 +67,18 @@ def _only_reads(operations: Sequence[Operation | _TakeLock]) -> bool:
     return Get in kinds and kinds <= {Get, Check}
 
 
+def _write_request(
+    operations: Sequence[Operation | _TakeLock], fence: pools_pb2.Fence | None = None
+) -> v3.WriteRequest:
+    return v3.WriteRequest(operations=[one._message() for one in operations], fence=fence)
+
+
+def _set_id(request: v3.WriteRequest, chosen: RequestId) -> None:
+    field = request.request_id
+    field.client_id = chosen.client
+    field.sequence = chosen.sequence
+
+
 class Batch:
     """One batch and its request id. Until `finish` it can be sent again, and still applies at most once."""
 
@@ -72,25 +88,63 @@ class Batch:
         self._calls = calls
         self._fence = fence
         self.operations = operations
-        # An attempt to take a lock has a new id. Processes that were restored from one snapshot have the same idle ids,
-        # and even the same process id, so each would take the other's success for its own.
-        self._idle_ids = [] if operations and isinstance(operations[0], _TakeLock) else this_process().idle_ids
-        try:
-            self._id = self._idle_ids.pop()
-        except IndexError:
-            self._id = v1.RequestId(client_id=secrets.randbelow(2**64 - 1) + 1)
-        self._id.sequence += 1
+        self._takes_lock = bool(operations) and isinstance(operations[0], _TakeLock)
+        self._ids = calls.request_ids()
+        # Both are set when it is first sent.
+        self._loan: Loan | None = None
+        self._written_keys: list[bytes] = []
         self.doubt = Doubt()
+        # Whether its partition has seen its id.
+        self._was_logged = False
 
     def finish(self) -> None:
-        self._idle_ids.append(self._id)
+        if self._loan:
+            is_in_doubt = not self._was_logged and self.doubt.since is not None
+            self._ids.give_back(self._loan, self._written_keys, is_in_doubt=is_in_doubt, was_logged=self._was_logged)
 
     def send(self, timeout: float | None) -> Steps[list[Written]]:
+        request = _write_request(self.operations, self._fence)
+        while not self._loan:
+            if barrier := self._borrow_id():
+                deadline = now() + min(self._calls.timeout, math.inf if timeout is None else timeout)
+                yield from self._pass(barrier, timeout)
+                timeout = deadline - now()
+        _set_id(request, self._loan.id)
         doubt = None if _only_reads(self.operations) else self.doubt
-        messages = [one._message() for one in self.operations]
-        request = v3.WriteRequest(operations=messages, request_id=self._id, fence=self._fence)
-        call = self._calls.call("v3.Records/Write", request, v3.WriteResponse, timeout, doubt=doubt, streamed=request)
-        return self._results((yield from call))
+        # What a lease needs is a single call, so it waits behind no backlog.
+        streamed = None if self._takes_lock else request
+        call = self._calls.call(_WRITE, request, v3.WriteResponse, timeout, doubt=doubt, streamed=streamed)
+        try:
+            done = yield from call
+        except errors.Refused as refused:
+            self._was_logged = self._was_logged or refused.reason in _LOGGED_REASONS
+            raise
+        self._was_logged = True
+        return self._results(done)
+
+    def _borrow_id(self) -> Barrier | None:
+        """Takes an id with which no abandoned write of its keys can be applied after it, unless a barrier is due."""
+        self._written_keys = [to_bytes(one.key) for one in self.operations if not isinstance(one, (Get, Check))]
+        # An attempt to take a lock has a new id. Processes that were restored from one snapshot have the same idle ids,
+        # and even the same process id, so each would take the other's success for its own.
+        found = self._ids.borrow(self._written_keys, fresh=self._takes_lock)
+        if isinstance(found, Barrier):
+            return found
+        self._loan = found
+        return None
+
+    def _pass(self, barrier: Barrier, timeout: float | None) -> Steps[None]:
+        # Whether the condition holds does not matter.
+        request = _write_request([Check(barrier.key, PRESENT)])
+        _set_id(request, barrier.id)
+        try:
+            yield from self._calls.call(_WRITE, request, v3.WriteResponse, timeout, streamed=request)
+        except errors.Refused as refused:
+            if refused.reason not in _LOGGED_REASONS:
+                # That is no operation of this batch.
+                refused.metadata.pop("operation", None)
+                raise
+        self._ids.passed(barrier)
 
     def _results(self, done: v3.WriteResponse) -> list[Written]:
         revision = Revision._of(done.revision) if done.HasField("revision") else None

@@ -26,11 +26,12 @@ import grpc
 
 from evenkeel import errors
 from evenkeel._grpcio_private import check_channel, uncounted_channels
+from evenkeel._request_ids import RequestId
 from evenkeel._threads import enlarge_gevent_pool, has_other_threads, is_uwsgi_master
-from evenkeel.v1.records_pb2 import RequestId
 
 # How long a fork waits for responses. After an earlier fork, a call has to connect first, which takes four round trips
-# with TLS. This is the default timeout of an attempt, so a call that succeeds without forks also does among them.
+# with TLS, and five if it opens a stream. This is the default timeout of a single call's attempt, so a renewal that
+# succeeds without forks also does among them.
 _RESPONSE_SECONDS = 2
 # How long it then waits for the threads whose calls it has ended.
 _DRAIN_SECONDS = 2
@@ -38,8 +39,12 @@ _DRAIN_SECONDS = 2
 _SETTLE_SECONDS = 0.5
 
 
+# Whether something in flight will end soon by itself. For a shared stream, that depends on whether a caller waits.
+type IsBrief = bool | Callable[[], bool]
+
+
 class Connected(Protocol):
-    uses: dict[Any, bool]
+    uses: dict[Any, IsBrief]
 
     def vacate(self) -> None: ...
 
@@ -95,7 +100,7 @@ class Process:
         # Otherwise a watch could resume before the fork.
         self.entry.acquire()
         # Otherwise forks in a row would end every attempt of a call.
-        _wait_while(lambda: any(self._uses()), _RESPONSE_SECONDS)
+        _wait_while(lambda: any(use() if callable(use) else use for use in self._uses()), _RESPONSE_SECONDS)
         for connection in list(self.connections):
             connection.vacate()
         # The threads whose calls have ended are still inside grpcio.
@@ -128,7 +133,7 @@ class Process:
             if not connection.uses:
                 connection.vacate()
 
-    def _uses(self) -> list[bool]:
+    def _uses(self) -> list[IsBrief]:
         return [is_brief for connection in self.connections for is_brief in connection.uses.copy().values()]
 
 

@@ -26,7 +26,7 @@ class Session(Reader, Handle):
     """Keeps its records alive from a thread, and deletes them when it is closed.
 
     `lost` is set for good once one of them may have expired, or somebody else has changed it. A put or delete that is
-    cancelled, or whose outcome is unknown, is completed in the background.
+    cancelled after it was sent, or whose outcome is unknown, is completed in the background.
     """
 
     _may_wait = True

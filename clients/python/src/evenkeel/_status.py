@@ -44,6 +44,8 @@ class Status:
     reason: str = ""
     metadata: dict[str, str] = field(default_factory=dict)
     retry_after: float | None = None
+    # The request has certainly not left this process. The rest is then about its stream.
+    is_unsent: bool = False
 
     @classmethod
     def of(cls, error: grpc.RpcError) -> Status:
@@ -86,14 +88,15 @@ class Status:
     @property
     def is_verdict(self) -> bool:
         """Whether the request itself was judged, so that every attempt had the same result."""
-        return self.code in (Code.FAILED_PRECONDITION, Code.INVALID_ARGUMENT) and bool(self.reason)
+        is_judged = bool(self.reason) and not self.is_unsent
+        return is_judged and self.code in (Code.FAILED_PRECONDITION, Code.INVALID_ARGUMENT)
 
     @property
     def did_nothing(self) -> bool:
         """Whether the attempt certainly wrote nothing."""
         if self.reason:
             return self.reason not in ("OUTCOME_UNKNOWN", "BROKER_MISBEHAVED")
-        return self is UNSENT or (self.code == Code.UNAVAILABLE and self.message.startswith(_NOT_CONNECTED))
+        return self.is_unsent or (self.code == Code.UNAVAILABLE and self.message.startswith(_NOT_CONNECTED))
 
     def refusal(self) -> errors.Refused:
         kind = _BY_REASON.get(self.reason) or _BY_CODE.get(self.code, errors.Refused)
@@ -103,5 +106,9 @@ class Status:
 # The client was closed, and the attempt was not made.
 CLOSED = Status(Code.CANCELLED, "the client is closed")
 DISCONNECTED = Status(Code.UNAVAILABLE, "the connection was closed")
-UNSENT = Status(Code.DEADLINE_EXCEEDED, "the gateway did not take the request in time")
+UNSENT = Status(
+    Code.DEADLINE_EXCEEDED, "it was not sent, because earlier calls of this client took all the time", is_unsent=True
+)
+UNANSWERED = Status(Code.DEADLINE_EXCEEDED, "no response has come")
+TOO_LARGE = Status(Code.RESOURCE_EXHAUSTED, "the response is too large for the shared stream")
 SILENT = Status(Code.DEADLINE_EXCEEDED, "the gateway is silent")

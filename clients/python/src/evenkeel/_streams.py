@@ -9,7 +9,7 @@ import grpc
 from google.protobuf.message import Message
 
 from evenkeel import _tls_problem, errors
-from evenkeel._calls import Attempt, Calls, Lane, backoff, now
+from evenkeel._calls import Attempt, Calls, Purpose, backoff, now
 from evenkeel._status import CLOSED, SILENT, Status
 from evenkeel.pools import Pool
 from evenkeel.records import Change, Cursor, Leader, Record
@@ -40,6 +40,8 @@ class Feed[T](ABC):
         self._failures = 0
         self._broken_at = now()
         self._silences = 0
+        # When the present wait began, and when it is given up.
+        self.waits_since = math.inf
         self._silent_at = math.inf
         self._tls_problems: dict[int, str] = {}
         # Says that it got no first response beside other watches, if that has happened since the last response.
@@ -55,7 +57,8 @@ class Feed[T](ABC):
         """Begins a wait. Returns the seconds after which to give the stream up."""
         # A large response may need longer on a slow link.
         limit = _SILENCE_SECONDS * (1 << min(self._silences, 4))
-        self._silent_at = now() + limit
+        self.waits_since = now()
+        self._silent_at = self.waits_since + limit
         return limit
 
     def open(self) -> Attempt:
@@ -63,7 +66,7 @@ class Feed[T](ABC):
         timeout = self._timeout and self._timeout / 2
         request = self._request().SerializeToString()
         self._attempt = self._calls.attempt(self._calls.choice.current, self._method, request, timeout)
-        self._attempt.lane = Lane.WATCHES
+        self._attempt.purpose = Purpose.WATCHES
         return self._attempt
 
     def received(self, encoded: bytes) -> None:
@@ -81,10 +84,12 @@ class Feed[T](ABC):
     def take(self) -> T:
         return self.pending.popleft()
 
-    def note_starvation(self, status: Status, open_watches: int) -> bool:
-        """Returns whether the stream got no first response in time while others were open, and logs that."""
-        is_timeout = self._was_given_up(status) or status.code == grpc.StatusCode.DEADLINE_EXCEEDED
-        if not is_timeout or status.reason or self._attempt.is_answered or not open_watches:
+    def has_timed_out(self, status: Status) -> bool:
+        return not status.reason and (self._was_given_up(status) or status.code == grpc.StatusCode.DEADLINE_EXCEEDED)
+
+    def note_starvation(self, open_watches: int) -> bool:
+        """Follows a timeout. Returns whether the stream got no first response while others were open, and logs that."""
+        if self._attempt.is_answered or not open_watches:
             return False
         address = self._calls.settings.addresses[self._attempt.gateway]
         self._starvation = (

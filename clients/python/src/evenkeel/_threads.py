@@ -30,17 +30,25 @@ def is_uwsgi_master() -> bool:
     return hasattr(uwsgi, "worker_id") and not uwsgi.worker_id() and not uwsgi.mule_id()
 
 
-def need_threads(what: str) -> None:
+def _why_threads_hang() -> str | None:
     """Under gevent and eventlet a thread is a greenlet, and one that waits in grpcio stops all others."""
     if is_under_gevent() and "grpc.experimental.gevent" not in sys.modules:
-        problem = "under gevent; call grpc.experimental.gevent.init_gevent() first"
-    elif (eventlet := sys.modules.get("eventlet.patcher")) and eventlet.is_monkey_patched("thread"):
-        problem = "under eventlet, which grpcio does not support; use threads or gevent"
-    elif not getattr(sys.modules.get("uwsgi"), "has_threads", True):
-        problem = "under uWSGI without threads; pass --enable-threads"
-    else:
-        return
-    raise errors.EvenkeelError(f"a {what} would hang {problem}")
+        return "under gevent; call grpc.experimental.gevent.init_gevent() first"
+    if (eventlet := sys.modules.get("eventlet.patcher")) and eventlet.is_monkey_patched("thread"):
+        return "under eventlet, which grpcio does not support; use threads or gevent"
+    if not getattr(sys.modules.get("uwsgi"), "has_threads", True):
+        return "under uWSGI without threads; pass --enable-threads"
+    return None
+
+
+def need_threads(what: str) -> None:
+    if problem := _why_threads_hang():
+        raise errors.EvenkeelError(f"a {what} would hang {problem}")
+
+
+def may_keep_threads() -> bool:
+    """Whether threads may stay in grpcio between calls. Those of an interpreter that is finalizing no longer run."""
+    return not (sys.is_finalizing() or is_uwsgi_master() or _why_threads_hang())
 
 
 def spawn(name: str, target: Callable[..., object], *args: object) -> threading.Thread:

@@ -22,8 +22,8 @@ class Client(Scope, Handle):
     """A client of one cluster. Threads may share it, and it keeps working on both sides of a fork.
 
     `gateways` are `HOST:PORT` or URLs, as a list or with commas; by default `EVENKEEL_GATEWAY`, or this machine.
-    A call tries them in turn for `timeout` seconds, and gives a silent one `attempt_timeout` at first. A write is
-    applied at most once, however often it is tried.
+    A call tries them in turn for `timeout` seconds. A get or a write waits for as long as its gateway shows progress,
+    and any other call for `attempt_timeout` at first. A write is applied at most once, however often it is tried.
 
     TLS, the token and the `fence` of its writes default to the variables that `evenkeel lock` hands to its job.
     `fence=""` writes without one.

@@ -1,9 +1,12 @@
 """Connections to the gateways on `grpc.aio`."""
 
 import asyncio
+import math
+import queue
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import closing, suppress
+from functools import partial
 from typing import Any, NamedTuple, Self, cast
 
 import grpc
@@ -13,7 +16,8 @@ from evenkeel._calls import Attempt, Calls, Probe, Steps, now
 from evenkeel._connections import Connection, Connections
 from evenkeel._home import Home
 from evenkeel._process import this_process
-from evenkeel._shared_stream import Outcome, SharedStream, opening
+from evenkeel._request_stream import Outcome
+from evenkeel._shared_streams import Carrier, SharedStreams
 from evenkeel._status import CLOSED, DISCONNECTED, Status
 from evenkeel._streams import ENDED, Feed
 from evenkeel._tls_problem import accepts_only_tls
@@ -23,18 +27,29 @@ from evenkeel.aio._handles import Handle, in_thread
 _TURNS_PER_READ = 5
 _YIELD_SECONDS_MAX = 0.002
 # grpcio logs an error if the loop has closed before a cancelled call's operations end, and has no way to wait for them.
-_CANCELLATION_SECONDS = 0.02
+# They end within a millisecond, and each brief loop pays for this wait.
+_CANCELLATION_SECONDS = 0.002
+# Requests whose deadlines fall into one such slot share a timer, which costs more than a request.
+_SLOT_SECONDS = 0.005
 
 
-async def _let_callers_return(stream: SharedStream) -> None:
+async def _let_callers_return(carrier: Carrier[_Connection]) -> None:
     """Lets the responses that have arrived reach their callers, whose next requests can then share a message.
 
-    Otherwise each message that is read causes one to be written, and they shrink to a single request.
+    Otherwise each message that is read causes one to be written, and they shrink to a single request. So it waits while
+    the queue grows, and most callers are still to return.
     """
     until = now() + _YIELD_SECONDS_MAX
-    while stream.is_filling() and now() < until:
+    before = 0
+    while before < (queued := len(carrier.lane.queue.requests)) < len(carrier.stream.waiting) and now() < until:
+        before = queued
         for _ in range(_TURNS_PER_READ):
             await asyncio.sleep(0)
+
+
+def _wake(done: asyncio.Future[None]) -> None:
+    if not done.done():
+        done.set_result(None)
 
 
 def _receive(response: Awaitable[object]) -> asyncio.Task[bytes | Status]:
@@ -54,8 +69,6 @@ def _receive(response: Awaitable[object]) -> asyncio.Task[bytes | Status]:
 
 class _Connection(Connection):
     _api = grpc.aio
-    # A call was cancelled here. A caller with a short timeout of its own never sees a failure.
-    was_abandoned = False
 
     def start(self, method: Callable[[str], Any], attempt: Attempt, messages: object = None) -> Any:
         call = method(attempt.path)(messages or attempt.request, timeout=attempt.timeout, metadata=attempt.metadata)
@@ -98,7 +111,7 @@ class _Connections(Connections[_Connection]):
         if earlier:
             # A program whose loops are all brief would otherwise never review its gateway.
             self._reviews = earlier._reviews
-            self._start(earlier.close())
+            self.start(earlier.close())
 
     async def close(self) -> None:
         tasks = list(self._tasks) if self.loop is asyncio.get_running_loop() else []
@@ -108,43 +121,98 @@ class _Connections(Connections[_Connection]):
         if tasks:
             await asyncio.wait(tasks)
 
-    def _start(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
+    def start(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
 
-    async def _sleep(self, seconds: float) -> None:
+    async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
-    def _open_shared(self, connection: _Connection, attempt: Attempt) -> SharedStream:
+
+class _SharedStreams(SharedStreams[_Connection]):
+    """If anything cancels their tasks, the loop is ending and would not wait for new ones. They stop then."""
+
+    connections: _Connections
+
+    def __init__(self, calls: Calls, connections: _Connections) -> None:
+        super().__init__(calls, connections)
+        self._slots: dict[int, tuple[asyncio.TimerHandle, set[asyncio.Future[None]]]] = {}
+
+    async def exchange(self, attempt: Attempt) -> Outcome:
+        loop = self.connections.loop
+        done: asyncio.Future[None] = loop.create_future()
+        if not (queued := self.enqueue(attempt, partial(_wake, done))):
+            return None
+        slot = math.ceil(attempt.deadline / _SLOT_SECONDS)
+        if slot not in self._slots:
+            self._slots[slot] = loop.call_later(slot * _SLOT_SECONDS - now(), self._expire, slot), set()
+        timer, waiting = self._slots[slot]
+        waiting.add(done)
+        try:
+            await done
+        finally:
+            waiting.remove(done)
+            if not waiting and slot in self._slots and self._slots[slot][0] is timer:
+                del self._slots[slot]
+                timer.cancel()
+            outcome = self.finish(attempt, *queued)
+        return outcome
+
+    def _expire(self, slot: int) -> None:
+        for done in self._slots.pop(slot)[1]:
+            _wake(done)
+
+    def _start_ticks(self) -> bool:
+        self.connections.start(self._tick()).add_done_callback(self._stop_if_cancelled)
+        return True
+
+    def _start(self, carrier: Carrier[_Connection]) -> bool:
         woken = asyncio.Event()
-        stream = SharedStream(attempt.metadata, woken.set, now())
+        carrier.stream.wake = woken.set
+        self.connections.start(self._carry(carrier, woken)).add_done_callback(self._stop_if_cancelled)
+        return True
 
-        async def messages() -> AsyncIterator[bytes]:
-            while not stream.is_over:
+    def _stop_if_cancelled(self, task: asyncio.Task[None]) -> None:
+        if task.cancelled():
+            self.stop()
+
+    async def _carry(self, carrier: Carrier[_Connection], woken: asyncio.Event) -> None:
+        if carrier.stream.is_closed:
+            return
+        try:
+            connection = self._connect(carrier)
+        except errors.EvenkeelError:
+            # grpcio cannot work in this process, which a single call tells its caller.
+            carrier.lane.give_up()
+            return
+        messages = self._messages(carrier, woken)
+        carrier.call = connection.start(connection.channel.stream_stream, carrier.attempt, messages)
+        status = ENDED
+        try:
+            async for message in carrier.call:
+                self._received(carrier, message)
+        except grpc.RpcError as error:
+            status = Status.of(error)
+        except asyncio.CancelledError:
+            # grpcio also raises this for a call that we have cancelled.
+            if not carrier.stream.is_closed and not connection.is_closed:
+                self.stop()
+            self._ended(carrier, connection, DISCONNECTED)
+            await asyncio.sleep(_CANCELLATION_SECONDS)
+        self._ended(carrier, connection, status)
+        if carrier.has_own_connection:
+            await connection.close()
+
+    async def _messages(self, carrier: Carrier[_Connection], woken: asyncio.Event) -> AsyncIterator[bytes]:
+        while not carrier.stream.is_closed:
+            if message := self._take(carrier):
+                yield message
+            else:
                 await woken.wait()
-                await _let_callers_return(stream)
                 woken.clear()
-                for message in connection.messages(stream):
-                    yield message
-
-        async def receive() -> None:
-            try:
-                with suppress(grpc.RpcError):
-                    async for message in call:
-                        connection.received(stream, message)
-            except asyncio.CancelledError:
-                call.cancel()
-                stream.fail()
-                await asyncio.sleep(_CANCELLATION_SECONDS)
-                raise
-
-        call = connection.start(connection.channel.stream_stream, opening(attempt), messages())
-        for work in (receive(), self._tick(connection, stream, call)):
-            # A task that is cancelled before its first step runs no `finally`.
-            self._start(work).add_done_callback(lambda _: stream.fail())
-        return stream
+                await _let_callers_return(carrier)
 
 
 class Gateways:
@@ -154,11 +222,15 @@ class Gateways:
     def __init__(self, blocking: _gateways.Gateways) -> None:
         self.calls = blocking.calls
         self.blocking = blocking
-        self._connections: _Connections | None = None
+        self._streams: _SharedStreams | None = None
         self._thread: threading.Thread | None = None
         self._closed = False
 
-    def connections(self) -> _Connections | None:
+    def __del__(self) -> None:
+        if self._streams:
+            self._streams.stop_soon()
+
+    def streams(self) -> _SharedStreams | None:
         """Those of the running loop, or `None` if it has to use the blocking client's, from threads.
 
         `grpc.aio` is not reliable while several loops run. So it serves only the thread that has called first, whose
@@ -170,15 +242,18 @@ class Gateways:
                 self._thread = self._thread or threading.current_thread()
         if self._thread is not threading.current_thread() or not (self._home and self._home.is_here):
             return None
-        if not self._connections or self._connections.loop is not asyncio.get_running_loop():
-            self._connections = _Connections(self.calls, self._connections)
-        return self._connections
+        earlier = self._streams.connections if self._streams else None
+        if not earlier or earlier.loop is not asyncio.get_running_loop():
+            self._streams = _SharedStreams(self.calls, _Connections(self.calls, earlier))
+        return self._streams
 
     async def close(self) -> None:
         self._closed = True
-        if (connections := self._connections) and connections.process is this_process():
-            self._connections = None
-            await connections.close()
+        if (streams := self._streams) and streams.connections.process is this_process():
+            self._streams = None
+            if streams.connections.loop is asyncio.get_running_loop():
+                streams.stop()
+            await streams.connections.close()
 
     async def run[T](self, steps: Steps[T]) -> T:
         result: bytes | Status | bool | None = None
@@ -198,31 +273,22 @@ class Gateways:
     async def _send(self, attempt: Attempt) -> Outcome:
         if self._closed:
             return CLOSED
-        if not (connections := self.connections()):
-            return await in_thread(lambda: self.blocking.send(attempt), lambda: None)
-        connection, sent = connections.begin(attempt)
+        if not (streams := self.streams()):
+            done: queue.SimpleQueue[None] = queue.SimpleQueue()
+            return await in_thread(partial(self.blocking.send, attempt, done), partial(done.put, None))
+        streams.connections.admit()
+        if attempt.streamed is not None:
+            return await streams.exchange(attempt)
+        connection = streams.connections.begin(attempt)
+        sent = now()
+        result = None
+        lane = streams.begin_single(attempt)
         try:
-            if connection.was_abandoned:
-                connection.was_abandoned = False
-                connections.search(connection)
-            if stream := connections.shared(connection, attempt):
-                outcome = connections.loop.create_future()
-                tag = stream.add(attempt, outcome, sent)
-                try:
-                    return connections.ended_shared(connection, await outcome, sent)
-                finally:
-                    stream.abandon(tag)
-            overdue = connections.loop.call_later(connection.overdue_after, connections.watch, connection)
-            try:
-                return connections.ended(connection, await connection.send(attempt), sent)
-            finally:
-                overdue.cancel()
-        except asyncio.CancelledError:
-            # The loop may be ending, and would not wait for a new task. So the next call starts the search.
-            connection.was_abandoned = True
-            raise
+            result = await connection.send(attempt)
+            return streams.ended_single(connection, sent, result, may_stream=True)
         finally:
-            connections.finish(connection, attempt)
+            streams.end_single(lane, sent, result)
+            connection.finish(attempt)
 
 
 def _check_loop(loop: asyncio.AbstractEventLoop) -> None:
@@ -288,10 +354,10 @@ class Stream[T](Handle):
                 self._handle(DISCONNECTED if reading.cancelled() else reading.result())
 
     def _read(self) -> asyncio.Task[bytes | Status]:
-        if self._call is None and (connections := self._gateways.connections()):
+        if self._call is None and (streams := self._gateways.streams()):
             attempt = self._feed.open()
-            connection = connections.to(attempt.route)
-            self._call = _Call(connection.watch(attempt), connections, connection)
+            connection = streams.connections.to(attempt.route)
+            self._call = _Call(connection.watch(attempt), streams.connections, connection)
         self._call = self._call or _gateways.Stream(self._gateways.blocking, self._feed)
         if not isinstance(self._call, _Call):
             return asyncio.create_task(in_thread(self._call._receive, self._call.close))
