@@ -10,7 +10,7 @@ use super::python::run;
 use super::python_client::{python_with_client, repository};
 
 /// The scenarios that cancel a call, which a blocking client cannot.
-const CANCELLING: usize = 11;
+const CANCELLING: usize = 13;
 
 /// The scenarios with a mirror, a session of several puts, a name of several addresses, or a client that is stateful or
 /// closed during a call.
