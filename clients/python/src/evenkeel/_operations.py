@@ -224,8 +224,8 @@ class Operations:
             refused.args = (_OPERATION.sub(lambda found: f"{found[1]}{int(found[2]) - 1}", str(refused)),)
             raise
 
-    def increment(self, increment: Increment) -> Steps[int]:
-        [written] = yield from self.batch([increment])
+    def increment(self, increment: Increment, timeout: float | None = None) -> Steps[int]:
+        [written] = yield from self.batch([increment], timeout)
         assert written.value is not None
         return written.value
 

@@ -25,6 +25,11 @@ _SECONDS_LEFT_MIN = 0.25
 type Outcome = bytes | Status | None
 
 
+def is_too_late(began: float, deadline: float, now: float, latency: float) -> bool:
+    """Whether a request would probably time out with an unknown outcome, and delay others that need not."""
+    return deadline - now < min((deadline - began) / 2, _SECONDS_LEFT_MIN + 3 * latency)
+
+
 @dataclass(eq=False, slots=True)
 class Request:
     """One attempt of a get or a write. Until it is done, it is in its lane's queue or waits on one stream."""
@@ -51,10 +56,6 @@ class Request:
     @property
     def is_stale(self) -> bool:
         return isinstance(self.body, GetRequest) and self.body.consistency == CONSISTENCY_STALE
-
-    def is_too_late(self, now: float, latency: float) -> bool:
-        """Whether it would probably time out with an unknown outcome, and delay others that need not."""
-        return self.deadline - now < min((self.deadline - self.began) / 2, _SECONDS_LEFT_MIN + 3 * latency)
 
     def finish(self, outcome: Outcome, gateway: int | None = None) -> None:
         self.outcome = outcome
@@ -126,7 +127,7 @@ class RequestStream:
         self._empty_tags = deque([CHECK_TAG])
         self._window = _WINDOW_DEFAULT
         # How long the last request took.
-        self._latency = 0.0
+        self.latency = 0.0
 
         # When it first sent something since its last message.
         self._asked_at: float | None = now
@@ -169,7 +170,8 @@ class RequestStream:
         while queue and queue.requests and len(self.waiting) < self._window and size < _MESSAGE_BYTES_MAX:
             request = queue.pop()
             is_backlog = len(queue.requests) >= self._window - len(self.waiting) or queue.size > _MESSAGE_BYTES_MAX
-            if now >= request.deadline or (is_backlog and request.is_too_late(now, self._latency)):
+            is_late = is_backlog and is_too_late(request.began, request.deadline, now, self.latency)
+            if is_late or now >= request.deadline:
                 # Its caller waits for its deadline.
                 continue
             self._send(request, message, now, is_alone=not queue.requests and not self.waiting)
@@ -188,7 +190,7 @@ class RequestStream:
         for response in message.responses:
             # Nobody waits for the response to an empty request.
             if request := self.waiting.pop(response.tag, None):
-                self._latency = now - request.sent_at
+                self.latency = now - request.sent_at
                 request.is_answered = True
                 request.finish(_outcome(response), self.gateway)
         return round_trip

@@ -200,7 +200,10 @@ class SharedStreams[C: Connection](ABC):
             with self._lock:
                 needs = [lane.tick(now()) for lane in self._lanes.values()]
                 is_ticking = self._is_ticking = any(needs)
-            self._cancel_closed()
+            self._after_tick()
+
+    def _after_tick(self) -> None:
+        self._cancel_closed()
 
     def _cancel_closed(self) -> None:
         with self._lock:

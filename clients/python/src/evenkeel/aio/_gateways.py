@@ -18,9 +18,10 @@ from evenkeel._home import Home
 from evenkeel._process import this_process
 from evenkeel._request_stream import Outcome
 from evenkeel._shared_streams import Carrier, SharedStreams
-from evenkeel._status import CLOSED, DISCONNECTED, Status
+from evenkeel._status import CLOSED, DISCONNECTED, UNSENT, Status
 from evenkeel._streams import ENDED, Feed
 from evenkeel._tls_problem import accepts_only_tls
+from evenkeel.aio._backlog import Backlog
 from evenkeel.aio._handles import Handle, in_thread
 
 # grpcio needs about so many turns of the loop to hand over a message that has arrived.
@@ -31,6 +32,8 @@ _YIELD_SECONDS_MAX = 0.002
 _CANCELLATION_SECONDS = 0.002
 # Requests whose deadlines fall into one such slot share a timer, which costs more than a request.
 _SLOT_SECONDS = 0.005
+# That of small requests which no gateway has turned away.
+_USUAL_LANE = (0, False)
 
 
 async def _let_callers_return(carrier: Carrier[_Connection]) -> None:
@@ -47,9 +50,10 @@ async def _let_callers_return(carrier: Carrier[_Connection]) -> None:
             await asyncio.sleep(0)
 
 
-def _wake(done: asyncio.Future[None]) -> None:
-    if not done.done():
+def _wake(done: asyncio.Future[None]) -> bool:
+    if is_waiting := not done.done():
         done.set_result(None)
+    return is_waiting
 
 
 def _receive(response: Awaitable[object]) -> asyncio.Task[bytes | Status]:
@@ -139,15 +143,50 @@ class _SharedStreams(SharedStreams[_Connection]):
     def __init__(self, calls: Calls, connections: _Connections) -> None:
         super().__init__(calls, connections)
         self._slots: dict[int, tuple[asyncio.TimerHandle, set[asyncio.Future[None]]]] = {}
+        self._backlog = Backlog()
+
+    def is_backlogged(self) -> bool:
+        lane = self._lanes.get(_USUAL_LANE)
+        return lane is not None and self._backlog.must_wait(len(lane.queue.requests))
+
+    async def wait_in_backlog(self) -> float:
+        """Returns how much of the client's timeout is left."""
+        began = now()
+        deadline = began + self._calls.timeout
+        done: asyncio.Future[None] = self.connections.loop.create_future()
+        self._backlog.add(began, deadline, partial(_wake, done))
+        await self._wait(done, deadline)
+        if (left := deadline - now()) <= 0:
+            raise errors.Unavailable(f"the call failed for {self._calls.timeout:g} s: {UNSENT.message}")
+        return left
 
     async def exchange(self, attempt: Attempt) -> Outcome:
-        loop = self.connections.loop
-        done: asyncio.Future[None] = loop.create_future()
+        done: asyncio.Future[None] = self.connections.loop.create_future()
         if not (queued := self.enqueue(attempt, partial(_wake, done))):
             return None
-        slot = math.ceil(attempt.deadline / _SLOT_SECONDS)
+        try:
+            await self._wait(done, attempt.deadline)
+        finally:
+            outcome = self.finish(attempt, *queued)
+        return outcome
+
+    def stop(self) -> None:
+        super().stop()
+        self._backlog.admit_all()
+
+    def _after_tick(self) -> None:
+        super()._after_tick()
+        self._admit()
+
+    def _admit(self) -> None:
+        if lane := self._lanes.get(_USUAL_LANE):
+            self._backlog.admit(len(lane.queue.requests), now(), lane.current.latency if lane.current else 0)
+
+    async def _wait(self, done: asyncio.Future[None], deadline: float) -> None:
+        slot = math.ceil(deadline / _SLOT_SECONDS)
         if slot not in self._slots:
-            self._slots[slot] = loop.call_later(slot * _SLOT_SECONDS - now(), self._expire, slot), set()
+            timer = self.connections.loop.call_later(slot * _SLOT_SECONDS - now(), self._expire, slot)
+            self._slots[slot] = timer, set()
         timer, waiting = self._slots[slot]
         waiting.add(done)
         try:
@@ -157,8 +196,6 @@ class _SharedStreams(SharedStreams[_Connection]):
             if not waiting and slot in self._slots and self._slots[slot][0] is timer:
                 del self._slots[slot]
                 timer.cancel()
-            outcome = self.finish(attempt, *queued)
-        return outcome
 
     def _expire(self, slot: int) -> None:
         for done in self._slots.pop(slot)[1]:
@@ -207,7 +244,9 @@ class _SharedStreams(SharedStreams[_Connection]):
 
     async def _messages(self, carrier: Carrier[_Connection], woken: asyncio.Event) -> AsyncIterator[bytes]:
         while not carrier.stream.is_closed:
-            if message := self._take(carrier):
+            message = self._take(carrier)
+            self._admit()
+            if message:
                 yield message
             else:
                 await woken.wait()
@@ -254,6 +293,13 @@ class Gateways:
             if streams.connections.loop is asyncio.get_running_loop():
                 streams.stop()
             await streams.connections.close()
+
+    async def turn(self) -> float | None:
+        """Waits until a get or a write may build its request. Returns the time that it has left, if it had to wait."""
+        streams = self._streams
+        if streams and streams.is_backlogged() and streams is self.streams():
+            return await streams.wait_in_backlog()
+        return None
 
     async def run[T](self, steps: Steps[T]) -> T:
         result: bytes | Status | bool | None = None

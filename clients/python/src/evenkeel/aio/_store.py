@@ -36,7 +36,9 @@ class Reader:
         self._operations = operations
 
     async def get(self, key: Data, *, stale: bool = False) -> Record | None:
-        return await self._gateways.run(self._operations.get(key, stale))
+        # A stale get may be served where the calls before it are not.
+        timeout = None if stale else await self._gateways.turn()
+        return await self._gateways.run(self._operations.get(key, stale, timeout))
 
     async def page(
         self,
@@ -122,7 +124,8 @@ class Store(Reader):
         return (await self.batch([Touch(key, expect)]))[0]
 
     async def increment(self, key: Data, by: int = 1, ttl: float | None = None, *, expect: Condition = ANY) -> int:
-        return await self._gateways.run(self._operations.increment(Increment(key, by, ttl, expect)))
+        timeout = await self._gateways.turn()
+        return await self._gateways.run(self._operations.increment(Increment(key, by, ttl, expect), timeout))
 
     async def batch(self, operations: Iterable[Operation]) -> list[Written]:
-        return await self._gateways.run(self._operations.batch(operations))
+        return await self._gateways.run(self._operations.batch(operations, await self._gateways.turn()))
