@@ -77,6 +77,8 @@ type lane struct {
 	// last is why a stream did not open, unless one has opened since.
 	last      *failure
 	lastIndex int32
+	// hasMetIsolation means that an isolated gateway has refused a stream since the last one began.
+	hasMetIsolation bool
 
 	// singles counts the single calls that wait, and unheard is for how long neither they nor a stream have had a response.
 	singles int
@@ -151,6 +153,9 @@ func (w *lane) openIfDue(now time.Duration) {
 		}
 		hasSilent = hasSilent || w.isSilent(s)
 	}
+	// An isolated gateway shows no progress although it lives. Its connection looks for a better one, at its own pace.
+	hasSilent = hasSilent && !w.hasMetIsolation
+	w.hasMetIsolation = false
 	index := w.home()
 	if w.passed != noIndex {
 		index = w.gateways.next(w.passed)
@@ -217,7 +222,10 @@ func (w *lane) ended(s *requestStream, f *failure, now time.Duration) {
 	// A gateway that ends a stream has first answered all that it has started, unless the client has read nothing.
 	w.queue.takeBack(s, !f.fromEvenkeel || f.reason == "ANSWERS_UNTAKEN")
 	w.closeAll(func(other *requestStream) bool { return other == s })
-	if !s.isOpen && w.current == nil {
+	// The refusal of earlier credentials says nothing about those of the calls that wait now.
+	isRefusal := !s.isOpen && s.identity == w.identity
+	w.hasMetIsolation = w.hasMetIsolation || isRefusal && f.reason == "NO_LEADER"
+	if isRefusal && w.current == nil {
 		// A dead gateway says less than one that has refused.
 		if w.last == nil || f.fromEvenkeel || !w.last.fromEvenkeel {
 			w.last = f

@@ -136,6 +136,17 @@ func TestASilentStreamKeepsItsRequestsUntilAnotherHasOpened(t *testing.T) {
 	}
 }
 
+func TestARefusalByAnIsolatedGatewaySparesTheNextStreamANewConnection(t *testing.T) {
+	c, s := openedScene(t)
+	c.get(time.Minute, 10)
+	c.expectTags(s, 2)
+	c.pass(silenceMin)
+	c.ended(c.opened[1], &failure{code: codes.Unavailable, reason: "NO_LEADER", fromEvenkeel: true}, c.now)
+	if !slices.Equal(c.onNew, []bool{false, true, false}) {
+		t.Errorf("on new connections: %v", c.onNew)
+	}
+}
+
 func TestNothingIsSentAgainIfBothStreamsRespondAfterAStall(t *testing.T) {
 	c, s := openedScene(t)
 	r := c.get(time.Minute, 10)

@@ -115,7 +115,8 @@ func (r *requestIDs) giveBack(l loan, keys []string, isInDoubt, wasLogged bool) 
 		r.forget(earlier)
 		keys = slices.Concat(keys, earlier.keys)
 	}
-	if !isInDoubt {
+	// A batch that writes no key can replace nothing.
+	if !isInDoubt || len(keys) == 0 {
 		r.idle = append(r.idle, l.id)
 		return
 	}

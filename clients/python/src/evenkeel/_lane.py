@@ -59,6 +59,8 @@ class Lane:
         # All that have not ended, oldest first. Only `current` takes new requests.
         self.streams: list[RequestStream] = []
         self.current: RequestStream | None = None
+        # Whether an isolated gateway has refused a stream since the last one began.
+        self._has_met_isolation = False
         # The newest credentials that it has seen.
         self.identity: object = None
         self._round_trip_ms = 0.0
@@ -160,7 +162,10 @@ class Lane:
             return
         was_wanted = stream is self.current or not stream.is_open
         self._close(stream)
-        if not stream.is_open and not self.current:
+        # The refusal of earlier credentials says nothing about those of the calls that wait now.
+        is_refusal = not stream.is_open and stream.identity == self.identity
+        self._has_met_isolation |= is_refusal and status.reason == "NO_LEADER"
+        if is_refusal and not self.current:
             refusal = replace(status, is_unsent=True), stream.gateway
             # A dead gateway says less than one that has refused.
             if not self._last or status.reason or not self._last[0].reason:
@@ -275,7 +280,9 @@ class Lane:
             gateway = self._choice.following(self._passed)
         elif self.current and self._is_silent(self.current):
             gateway = self._choice.following(self.current.gateway)
-        has_silent = any(map(self._is_silent, self.streams))
+        # An isolated gateway shows no progress although it lives. Its connection looks for a better one, at its own pace.
+        has_silent = not self._has_met_isolation and any(map(self._is_silent, self.streams))
+        self._has_met_isolation = False
         # A proxy may send the new stream to the silent machine again.
         interval_ms = self._silence_bound_ms() / (4 if has_silent else 1)
         opening = sum(not stream.is_open for stream in self.streams)
