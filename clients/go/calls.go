@@ -376,7 +376,7 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(*att
 // note records an attempt's result; f is nil for a success.
 func (d *doubt) note(f *failure, sent instant) {
 	switch {
-	case f != nil && f.isVerdict():
+	case f != nil && f.isVerdict() && !f.isOfLane:
 		// A leader that has the request id gives the outcome of an earlier attempt. Other refusals leave it open.
 		d.since = 0
 	case d.since == 0 && (f == nil || !f.didNothing()):

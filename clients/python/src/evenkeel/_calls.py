@@ -267,7 +267,7 @@ class Calls:
                 return result, sent
             status = result
             address = self.settings.addresses[gateway]
-            if status.is_verdict:
+            if status.is_verdict and not status.is_unsent:
                 # A leader that has the request id gives the outcome of an earlier attempt. Other refusals do not.
                 doubt.since = None
             elif (status is CLOSED or status.did_nothing) and not attempt.was_lost:
