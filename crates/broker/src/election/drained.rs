@@ -59,6 +59,8 @@ impl Drained {
             }
             std::mem::replace(requested, drained) != drained
         });
+        self.0.elector.confirm_drain();
+        self.0.status.confirm_drain();
         let mut stored = self.0.stored.subscribe();
         // A later request may have replaced the value. The channel is open as long as `self` exists.
         let _ = stored.wait_for(|stored| *stored == *self.0.requested.borrow()).await;

@@ -66,6 +66,8 @@ struct State {
     deferred: HashSet<PartitionId>,
     /// Why this broker is deprioritized.
     impediments: HashSet<Impediment>,
+    /// Whether a gateway has said since the start whether this broker is drained.
+    is_drain_confirmed: bool,
     /// A stopping broker no longer campaigns.
     is_stopping: bool,
     /// When another broker was last heard on a connection of its own.
@@ -90,6 +92,7 @@ impl Elector {
             voted: HashMap::new(),
             deferred: HashSet::new(),
             impediments: HashSet::new(),
+            is_drain_confirmed: false,
             is_stopping: false,
             broker_heard_at: None,
         };
@@ -290,6 +293,15 @@ impl Elector {
     /// Whether leadership should come here only if nobody else can take it.
     pub fn is_deprioritized(&self) -> bool {
         !self.0.state.lock().impediments.is_empty()
+    }
+
+    pub fn confirm_drain(&self) {
+        self.0.state.lock().is_drain_confirmed = true;
+    }
+
+    /// Until then, an operator may have drained this broker while it was down.
+    pub fn is_drain_confirmed(&self) -> bool {
+        self.0.state.lock().is_drain_confirmed
     }
 
     pub fn has_impediment(&self, why: Impediment) -> bool {

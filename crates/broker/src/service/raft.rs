@@ -251,8 +251,18 @@ impl raft_server::Raft for RaftService {
         let last_log_id = replica.log().state().last_log_id.as_ref().map(wire::log_id_to_wire);
         let vote = replica.log().given_vote().as_ref().map(wire::vote_to_wire);
         let ready = reason.is_empty();
+        // In this order, so that a drain that arrives in between is not missed.
+        let drain_unconfirmed = !self.elector.is_drain_confirmed();
         let deprioritized = self.elector.is_deprioritized();
-        Ok(Response::new(pb::ProbeResponse { ready, last_log_id, reason, vote, unready, deprioritized }))
+        Ok(Response::new(pb::ProbeResponse {
+            ready,
+            last_log_id,
+            reason,
+            vote,
+            unready,
+            deprioritized,
+            drain_unconfirmed,
+        }))
     }
 
     async fn standing(

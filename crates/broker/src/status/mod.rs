@@ -114,6 +114,7 @@ struct Inner {
     stale: Mutex<Stale>,
     stopping: AtomicBool,
     drained: AtomicBool,
+    is_drain_confirmed: AtomicBool,
     disk: Mutex<(Option<DiskSpace>, Headroom)>,
     state_damaged: AtomicBool,
     vitals: Mutex<pb::Vitals>,
@@ -137,6 +138,7 @@ impl StatusHub {
             stale: Default::default(),
             stopping: Default::default(),
             drained: Default::default(),
+            is_drain_confirmed: Default::default(),
             disk: Default::default(),
             state_damaged: Default::default(),
             published: watch::Sender::default(),
@@ -202,6 +204,11 @@ impl StatusHub {
 
     pub fn set_drained(&self, drained: bool) {
         self.0.drained.store(drained, Ordering::Relaxed);
+        self.0.changed.notify_one();
+    }
+
+    pub fn confirm_drain(&self) {
+        self.0.is_drain_confirmed.store(true, Ordering::Relaxed);
         self.0.changed.notify_one();
     }
 
@@ -361,6 +368,7 @@ impl StatusHub {
             lease_ms: lease.as_millis() as u32,
             unusable_file: security.unusable_file().unwrap_or_default(),
             certificates_expire_at: security.certificates_expire_at().and_then(seconds),
+            drain_unconfirmed: !self.0.is_drain_confirmed.load(Ordering::Relaxed),
             exports: Some(self.0.exports.lock().clone()),
             ..self.0.vitals.lock().clone()
         };

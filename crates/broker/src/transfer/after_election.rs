@@ -176,12 +176,14 @@ impl PriorityTransfers {
 
     /// Returns how much of the pause budget it has used.
     async fn try_target(&self, replica: &Replica, epoch: Epoch, peer: &Peer, freeze: Duration) -> Duration {
-        // A drain may be newer than the last node heartbeat. And unlike a transfer's probe, this one limits no writes.
+        // A drain may be newer than the last node heartbeat, or may not have reached a broker that has just started. And unlike
+        // a transfer's probe, this one limits no writes.
         let mut client = peer.client();
         let probe = client.probe(pb::ProbeRequest { group: replica.partition().0, groups: Vec::new() });
         let response = timeout(self.transfers.limits().probe + 3 * peer.distance(), probe).await;
         let response = response.ok().and_then(Result::ok).map(tonic::Response::into_inner);
-        let is_willing = response.is_some_and(|response| response.ready && !response.deprioritized);
+        let is_willing = response
+            .is_some_and(|response| response.ready && !response.deprioritized && !response.drain_unconfirmed);
         if !is_willing || !self.is_in_charge(replica, epoch) {
             return Duration::ZERO;
         }

@@ -111,7 +111,9 @@ pub(super) fn without_removed(topology: &Topology, drained: &DrainedBrokers) -> 
 /// Compares the list with what brokers report.
 pub(super) fn drift(topology: &Topology, drained: &DrainedBrokers) -> Drift {
     let reachable = topology.brokers.iter().filter(|broker| broker.reachable);
-    let outdated = reachable.filter(|broker| broker.reports_drained != drained.contains(broker.node));
+    let outdated = reachable.filter(|broker| {
+        broker.vitals.drain_unconfirmed || broker.reports_drained != drained.contains(broker.node)
+    });
     let by_drained = |leader: Option<NodeId>| leader.filter(|node| drained.contains(*node));
     let led = topology.partitions.iter().filter(|partition| by_drained(partition.leader).is_some());
     Drift {
@@ -180,6 +182,13 @@ mod tests {
 
     fn drained(nodes: &[u64]) -> DrainedBrokers {
         DrainedBrokers(nodes.iter().map(|n| (NodeId(*n), DrainedSince { since: String::new() })).collect())
+    }
+
+    #[test]
+    fn a_broker_that_has_started_is_told_its_flag_even_if_that_is_right() {
+        let mut topology = topology(&[(true, false), (true, false)], &[0]);
+        topology.brokers[1].vitals.drain_unconfirmed = true;
+        assert_eq!(drift(&topology, &drained(&[])).flags, [(NodeId(1), false)]);
     }
 
     #[test]
