@@ -1,11 +1,13 @@
 //! Starts a run: checks the request, plans, and stores the run before anything moves.
 
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use evenkeel_api::rebalance as api;
-use evenkeel_cluster::topology::SharedTopology;
-use evenkeel_protocol::{NodeId, PartitionId};
+use evenkeel_cluster::topology::{SharedTopology, Topology};
+use evenkeel_protocol::internal::v1::StepDownRequest;
+use evenkeel_protocol::{Epoch, NodeId, PartitionId};
+use futures::future::join_all;
 use tokio::time::Instant;
 
 use super::executor::final_corrections;
@@ -15,6 +17,7 @@ use super::rebalancer::Rebalancer;
 use super::request::RebalanceRequest;
 use super::response;
 use crate::balance::{RefusedBecause, check_policy};
+use crate::cluster::within;
 use crate::jobs::{Journal, KeyUse, UnusedKey};
 use crate::leader_poll::{Poll, poll_leaders};
 use crate::leader_reports::{LeaderReports, cluster_view};
@@ -27,6 +30,8 @@ use crate::system_store::{Batch, SystemStoreError};
 
 /// How often to try if the run that was in the way has ended by the time that it is looked up.
 const START_ATTEMPTS_MAX: u32 = 3;
+/// A leader has just reported, so it normally responds at once.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The outcome of a request that was not refused.
 #[derive(Clone, Debug, PartialEq)]
@@ -124,6 +129,7 @@ impl Rebalancer {
         let not_paused = self.check_may_start().await?;
         let poll = if request.plan.is_some() { Poll::LeadersWithProbes } else { Poll::Leaders };
         let (topology, plan) = self.checked_plan(request, poll, false).await?;
+        self.confirm_named_leaders(&request.settings, &plan, &topology).await;
         let head = RunHead::new(0, &request.settings_for(topology.partitions_count), &plan.fingerprint, now);
         let prepare = |planned: PlannedPartition| {
             catch_up::defer(planned.within(&request.settings, &topology), &request.settings, &topology)
@@ -142,6 +148,32 @@ impl Rebalancer {
         } else {
             Ok(Accepted::Noop { run: None })
         }
+    }
+
+    /// Tells each leader that the request names for its own partition. It gets no step, and shortly after an election it would
+    /// otherwise pass the leadership on to a higher priority.
+    async fn confirm_named_leaders(&self, settings: &RunSettings, plan: &Plan, topology: &Topology) {
+        let staying =
+            plan.decisions.iter().filter(|decided| decided.needs_no_move()).map(|decided| decided.partition);
+        let leaders = staying.filter_map(|id| {
+            let epoch = topology.partition(id)?.epoch?;
+            (settings.targets.get(&id) == Some(&epoch.node)).then_some((id, epoch))
+        });
+        let confirm = |(id, epoch): (PartitionId, Epoch)| async move {
+            let request = StepDownRequest {
+                partition_id: id.0,
+                term: epoch.term,
+                candidates: vec![epoch.node.0],
+                ..StepDownRequest::default()
+            };
+            if let Err(problem) =
+                within(CONFIRM_TIMEOUT, self.owner.cluster.step_down(epoch.node, request)).await
+            {
+                tracing::warn!(partition = %id, "its leader has not learnt that it should stay: {problem}");
+            }
+        };
+        let calls: Vec<_> = leaders.map(confirm).collect();
+        join_all(calls).await;
     }
 
     /// Plans from fresh reports, and checks the plan against the request. Also returns the topology that it

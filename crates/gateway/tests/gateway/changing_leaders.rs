@@ -49,6 +49,15 @@ async fn a_partition_that_balances_itself_is_not_moved() {
     harness.stop().await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_leader_that_is_named_as_the_target_is_told_so() {
+    let harness = Harness::start(3).await;
+    let body = r#"{"targets": {"2": 1}}"#;
+    http_with("POST", harness.addresses.api, "/cluster/v2/rebalance", body).await;
+    assert_eq!(harness.cluster.step_downs(), [(1, 2)]);
+    harness.stop().await;
+}
+
 /// A run of partitions 2, 5 and 3, in the order of their turns, whose first transfer waits for the token.
 async fn held_run(harness: &Harness, body: &'static str) -> (String, CancellationToken) {
     for partition in [2, 5, 3] {
