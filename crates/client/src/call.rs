@@ -166,11 +166,11 @@ impl Core {
         let mut call = Call::new(self, call, route, deadline, message.encoded_len(), response_bytes);
         loop {
             let mut attempt = call.begin();
-            let next = match call.send_single(&mut attempt, message.clone(), &send).await {
+            let wait = match call.send_single(&mut attempt, message.clone(), &send).await {
                 Ok(response) => return Ok(call.succeeded(attempt, response)),
-                Err(failure) => call.failed(attempt, failure)?,
+                Err(failure) => call.failed(attempt, failure, || {})?,
             };
-            sleep(next.wait).await;
+            sleep(wait).await;
         }
     }
 
@@ -240,13 +240,6 @@ pub(crate) struct Failure {
     pub(crate) tls_problem: Option<String>,
     /// Whether it is no response to the request. The lane then knows what was sent, and decides about the gateway.
     pub(crate) is_of_lane: bool,
-}
-
-/// What precedes the next attempt.
-pub(crate) struct Next {
-    pub(crate) wait: Duration,
-    /// Whether the client has left the gateway.
-    pub(crate) has_left: bool,
 }
 
 impl<'a> Call<'a> {
@@ -372,8 +365,14 @@ impl<'a> Call<'a> {
         response
     }
 
-    /// Returns the call's error, unless there is to be another attempt.
-    pub(crate) fn failed(&mut self, attempt: Attempt<'a>, failure: Failure) -> Result<Next, ClientError> {
+    /// Returns the wait before the next attempt, or the call's error. Calls `left` if the client leaves the gateway, which
+    /// it may also do for a call that has no time for another attempt.
+    pub(crate) fn failed(
+        &mut self,
+        attempt: Attempt<'a>,
+        failure: Failure,
+        left: impl FnOnce(),
+    ) -> Result<Duration, ClientError> {
         let (core, name) = (self.core, self.name);
         let Failure { status, tls_problem, is_of_lane } = failure;
         // A refusal promises that nothing was done, so it must speak for the earlier attempts too.
@@ -389,7 +388,9 @@ impl<'a> Call<'a> {
         } else if !is_of_lane {
             core.gateways.search(*self.route);
         }
-        let has_left = !is_of_lane && attempt.pending.failed(self.route.gateway);
+        if !is_of_lane && attempt.pending.failed(self.route.gateway) {
+            left();
+        }
         *self.route = core.gateways.next(*self.route);
         let wait = self.attempts.failed(&status, attempt.began.elapsed(), rand::random());
         // An attempt that the deadline has cut short says less than the one before.
@@ -407,7 +408,7 @@ impl<'a> Call<'a> {
         }
         tracing::debug!(call = name, attempts = self.attempts.count, ?wait, %status, "retrying");
         core.retries.fetch_add(1, Relaxed);
-        Ok(Next { wait, has_left })
+        Ok(wait)
     }
 }
 

@@ -175,16 +175,18 @@ impl Core {
                     result
                 }
             };
-            let next = match result {
+            let replace_stream = || {
+                if let Some(stream) = stream {
+                    lane.replace(stream);
+                }
+            };
+            let wait = match result {
                 Ok(response) => return Ok(call.succeeded(attempt, response)),
-                Err(failure) => call.failed(attempt, failure),
+                Err(failure) => call.failed(attempt, failure, replace_stream),
             };
             doubt.fetch_or(call.in_doubt, Relaxed);
-            let next = next?;
-            if let Some(stream) = stream.filter(|_| next.has_left) {
-                lane.replace(stream);
-            }
-            Box::pin(sleep(next.wait)).await;
+            let wait = wait?;
+            Box::pin(sleep(wait)).await;
         }
     }
 }
