@@ -124,6 +124,10 @@ impl Replica {
 
     /// Ends the lease of `broker`, if that leads and can serve no more reads. Returns whether it did.
     pub async fn release_leader(&self, broker: NodeId, loss: Loss) -> bool {
+        // A distant voter learns of it later. It would refuse the first campaign, and the second comes after the read lease.
+        if loss == Loss::Gone && !self.longest_distance().is_zero() {
+            return false;
+        }
         let vote = self.raft.metrics().borrow_watched().vote;
         // The metrics may not show yet that it has voted for a successor.
         let is_current = self.log.vote().is_none_or(|own| own.leader_id == vote.leader_id);
