@@ -458,7 +458,14 @@ for _ in range(10):
 
 
 def test_a_child_refuses_grpcio_while_the_shared_stream_is_open(name):
-    program = "client.get(name); in_child(lambda: client.get(name), ctypes.PyDLL(None).fork)"
+    program = """
+client.get(name)
+# Without hooks, a child hangs if another thread was at work during the fork, or had asked for the interpreter's lock.
+evenkeel._shared_streams.TICK_MS = 600_000
+sys.setswitchinterval(600)
+time.sleep(1.1)
+in_child(lambda: client.get(name), ctypes.PyDLL(None).fork)
+"""
     assert "--lazy-apps" in run(program, name)
 
 
