@@ -14,8 +14,8 @@ use tonic::{Request, Response, Status};
 
 use crate::clock;
 
-/// A gateway publishes every two seconds, to some of the brokers.
-const REPORT_TTL: Duration = Duration::from_secs(10);
+/// A gateway publishes to some of the brokers every two seconds, or every three if one of them hangs.
+const REPORT_TTL: Duration = Duration::from_secs(5);
 
 /// By the gateway's id. Cheap handle.
 #[derive(Clone, Default)]
