@@ -45,8 +45,9 @@ function confirmDrain(node) {
   confirmAction({
     title: `Drain broker ${node}?`,
     preview: () => {
-      const leaders = find(node)?.leaders;
-      return h("p", null, leaders ? `Leadership of ${plural(leaders, "partition")} moves to other brokers. Writes to each pause for a few milliseconds.` : "It leads nothing now.", " It keeps replicating, and leads nothing until it is undrained, even after restarts.");
+      const { leaders, reachable } = find(node) ?? {};
+      const idle = reachable ? "It leads nothing now." : "It is down.";
+      return h("p", null, leaders ? `Leadership of ${plural(leaders, "partition")} moves to other brokers. Writes to each pause for a few milliseconds.` : idle, " It keeps its replicas, and leads nothing until it is undrained, even after restarts.");
     },
     label: () => "Drain",
     run: async () => {
