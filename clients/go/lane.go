@@ -162,7 +162,8 @@ func (w *lane) openIfDue(now time.Duration) {
 	} else if w.current != nil && w.isSilent(w.current) {
 		index = w.gateways.next(w.current.index)
 	}
-	s := w.effects.open(w, index, hasSilent)
+	// Behind a proxy, the usual connection reaches another machine without a handshake. Behind a TCP balancer, only a new one does.
+	s := w.effects.open(w, index, hasSilent && opening%2 == 1)
 	w.streams = append(w.streams, s)
 	w.identity = s.identity
 	w.passed = index
@@ -171,7 +172,7 @@ func (w *lane) openIfDue(now time.Duration) {
 		// A proxy may send the new stream to the silent machine again.
 		interval /= 4
 	}
-	w.pause = min(interval<<min(opening, 6), openingIntervalMax)
+	w.pause = min(interval<<min(opening/2, 6), openingIntervalMax)
 }
 
 // received takes a message of a stream.

@@ -122,7 +122,7 @@ func TestASilentStreamKeepsItsRequestsUntilAnotherHasOpened(t *testing.T) {
 	c.expectTags(s)
 	c.pass(silenceMin)
 	c.expectOpened(0, 1, 2, 0)
-	if sent.wasLost || !slices.Equal(c.onNew, []bool{false, true, true, true}) {
+	if sent.wasLost || !slices.Equal(c.onNew, []bool{false, false, true, false}) {
 		t.Fatalf("lost: %v; on new connections: %v", sent.wasLost, c.onNew)
 	}
 
@@ -142,7 +142,8 @@ func TestARefusalByAnIsolatedGatewaySparesTheNextStreamANewConnection(t *testing
 	c.expectTags(s, 2)
 	c.pass(silenceMin)
 	c.ended(c.opened[1], &failure{code: codes.Unavailable, reason: "NO_LEADER", fromEvenkeel: true}, c.now)
-	if !slices.Equal(c.onNew, []bool{false, true, false}) {
+	c.pass(silenceMin - laneTick)
+	if !slices.Equal(c.onNew, []bool{false, false, false}) {
 		t.Errorf("on new connections: %v", c.onNew)
 	}
 }

@@ -111,7 +111,7 @@ def test_a_silent_stream_keeps_its_requests_until_another_has_opened(scene, stre
     unsent = scene.get()
     assert scene.tags(stream) == []
     scene.wait(SILENCE_MS)
-    assert scene.gateways == [0, 1, 2, 0] and scene.on_new == [False, True, True, True] and not sent.was_lost
+    assert scene.gateways == [0, 1, 2, 0] and scene.on_new == [False, False, True, False] and not sent.was_lost
 
     following = scene.accept(2)
     assert scene.tags(following) == [1]

@@ -286,11 +286,13 @@ class Lane:
         # A proxy may send the new stream to the silent machine again.
         interval_ms = self._silence_bound_ms() / (4 if has_silent else 1)
         opening = sum(not stream.is_open for stream in self.streams)
-        self._pause_ms = min(interval_ms * (1 << min(opening, 6)), _OPENING_INTERVAL_MS_MAX)
+        self._pause_ms = min(interval_ms * (1 << min(opening // 2, 6)), _OPENING_INTERVAL_MS_MAX)
         self._passed = gateway
         stream = RequestStream(gateway, now)
         self.streams.append(stream)
-        self._effects.open(self, stream, has_silent)
+        # Behind a proxy, the usual connection reaches another machine without a handshake.
+        # Behind a TCP balancer, only a new one does.
+        self._effects.open(self, stream, has_silent and opening % 2 == 1)
         self.identity = stream.identity
 
     def _make_current(self, stream: RequestStream, now: float) -> None:

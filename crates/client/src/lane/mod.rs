@@ -241,12 +241,14 @@ impl<E: Effects> Lane<E> {
         };
         self.last_stream += 1;
         let stream = RequestStream::new(self.last_stream, gateway, self.effects.identity(), now);
-        self.effects.open(&stream, has_silent);
+        // Behind a proxy, the usual connection reaches another machine without a handshake.
+        // Behind a TCP balancer, only a new one does.
+        self.effects.open(&stream, has_silent && opening % 2 == 1);
         self.streams.push(stream);
         self.passed = Some(gateway);
         // A proxy may send the new stream to the silent machine again.
         let interval = self.silence_bound() / if has_silent { 4 } else { 1 };
-        self.pause = (interval * (1 << opening.min(6))).min(OPENING_INTERVAL_MAX);
+        self.pause = (interval * (1 << (opening / 2).min(6))).min(OPENING_INTERVAL_MAX);
     }
 
     /// Takes a message of a stream.

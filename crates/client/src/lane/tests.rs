@@ -161,7 +161,7 @@ fn a_silent_stream_keeps_its_requests_until_another_has_opened() {
     assert_eq!(scene.tags(1), NOTHING);
     scene.pass(SILENCE_MIN);
     assert_eq!(scene.lane.effects.opened, [0, 1, 2, 0]);
-    assert_eq!(scene.lane.effects.on_new_connection, [false, true, true, true]);
+    assert_eq!(scene.lane.effects.on_new_connection, [false, false, true, false]);
 
     scene.accept(3);
     assert_eq!(scene.tags(3), [unsent]);
@@ -303,10 +303,10 @@ fn a_refusal_by_an_isolated_gateway_spares_the_next_stream_a_new_connection() {
     scene.pass(SILENCE_MIN);
     scene.end(2, status_with(Code::Unavailable, "NO_LEADER"));
     scene.pass(SILENCE_MIN - TICK);
-    assert_eq!(scene.lane.effects.on_new_connection, [false, true, false]);
+    assert_eq!(scene.lane.effects.on_new_connection, [false, false, false]);
     // Behind a proxy, the usual connection may lead to another machine, which is really silent.
     scene.pass(TICK);
-    assert_eq!(scene.lane.effects.on_new_connection, [false, true, false, true]);
+    assert_eq!(scene.lane.effects.on_new_connection, [false, false, false, true]);
 }
 
 #[test]

@@ -355,11 +355,13 @@ final class Lane {
     }
     var stream = new RequestStream(gateway, effects.identity(), now);
     streams.add(stream);
-    effects.open(stream, /* onNewConnection= */ hasSilent);
+    // Behind a proxy, the usual connection reaches another machine without a handshake. Behind a
+    // TCP balancer, only a new one does.
+    effects.open(stream, /* onNewConnection= */ hasSilent && opening % 2 == 1);
     passed = gateway;
     // A proxy may send the new stream to the silent machine again.
     long interval = hasSilent ? Math.ceilDiv(silenceBound(), 4) : silenceBound();
-    pause = Math.min(interval << Math.min(opening, 6), OPENING_INTERVAL_MILLIS_MAX);
+    pause = Math.min(interval << Math.min(opening / 2, 6), OPENING_INTERVAL_MILLIS_MAX);
   }
 
   private void makeCurrent(RequestStream stream, long now) {

@@ -63,7 +63,7 @@ class LaneTest implements Lane.Effects {
     assertTags(stream);
     pass(SILENCE_MILLIS_MIN);
     assertOpenedAt(0, 1, 2, 0);
-    assertEquals(List.of(false, true, true, true), onNewConnections);
+    assertEquals(List.of(false, false, true, false), onNewConnections);
     assertEquals(Time.NEVER, sent.lostAt);
 
     RequestStream next = accept(2);
@@ -224,10 +224,10 @@ class LaneTest implements Lane.Effects {
     pass(SILENCE_MILLIS_MIN);
     lane.ended(opened.get(1), failure(Status.Code.UNAVAILABLE, "NO_LEADER"), now);
     pass(SILENCE_MILLIS_MIN - TICK_MILLIS);
-    assertEquals(List.of(false, true, false), onNewConnections);
+    assertEquals(List.of(false, false, false), onNewConnections);
     // Behind a proxy, the usual connection may lead to another machine, which is really silent.
     pass(TICK_MILLIS);
-    assertEquals(List.of(false, true, false, true), onNewConnections);
+    assertEquals(List.of(false, false, false, true), onNewConnections);
   }
 
   @Test
