@@ -117,7 +117,8 @@ async fn without_a_quorum_only_what_cannot_be_read_looks_old() {
         page.show(&format!("#/runs/{run}")).await;
         page.until_seen("main [role=alert]", "system group").await;
     }
-    assert_clean(&page, &cluster.api("/"), is_retried);
+    // Runs are stored in the system group.
+    assert_clean(&page, &cluster.api("/"), |url| is_retried(url) || url.contains("/cluster/v2/rebalance/"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
