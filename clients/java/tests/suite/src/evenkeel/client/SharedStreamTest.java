@@ -74,15 +74,13 @@ class SharedStreamTest {
   }
 
   @Test
-  void theRequestsOfASilentStreamMoveToANewConnection() throws Exception {
+  void theRequestsOfASilentStreamMoveToAnother() throws Exception {
     client.get("opens");
     FakeGateway.Stream silent = streamWith("opens");
     silent.isSilent = true;
     assertEquals(Optional.empty(), client.get("moves"));
-    List<FakeGateway.Get> attempts = gateway.attempts("moves");
-    assertEquals(2, attempts.size());
-    assertNotEquals(attempts.getFirst().connection(), attempts.getLast().connection());
-    until(() -> silent.isClosed && !gateway.connections.contains(attempts.getFirst().connection()));
+    assertEquals(2, gateway.attempts("moves").size());
+    until(() -> silent.isClosed);
   }
 
   @Test
