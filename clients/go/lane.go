@@ -163,7 +163,7 @@ func (w *lane) openIfDue(now time.Duration) {
 		index = w.gateways.next(w.current.index)
 	}
 	// Behind a proxy, the usual connection reaches another machine without a handshake. Behind a TCP balancer, only a new one does.
-	s := w.effects.open(w, index, hasSilent && opening%2 == 1)
+	s := w.effects.open(w, index, hasSilent && opening%4 == 1)
 	w.streams = append(w.streams, s)
 	w.identity = s.identity
 	w.passed = index

@@ -292,7 +292,7 @@ class Lane:
         self.streams.append(stream)
         # Behind a proxy, the usual connection reaches another machine without a handshake.
         # Behind a TCP balancer, only a new one does.
-        self._effects.open(self, stream, has_silent and opening % 2 == 1)
+        self._effects.open(self, stream, has_silent and opening % 4 == 1)
         self.identity = stream.identity
 
     def _make_current(self, stream: RequestStream, now: float) -> None:

@@ -243,7 +243,7 @@ impl<E: Effects> Lane<E> {
         let stream = RequestStream::new(self.last_stream, gateway, self.effects.identity(), now);
         // Behind a proxy, the usual connection reaches another machine without a handshake.
         // Behind a TCP balancer, only a new one does.
-        self.effects.open(&stream, has_silent && opening % 2 == 1);
+        self.effects.open(&stream, has_silent && opening % 4 == 1);
         self.streams.push(stream);
         self.passed = Some(gateway);
         // A proxy may send the new stream to the silent machine again.

@@ -357,7 +357,7 @@ final class Lane {
     streams.add(stream);
     // Behind a proxy, the usual connection reaches another machine without a handshake. Behind a
     // TCP balancer, only a new one does.
-    effects.open(stream, /* onNewConnection= */ hasSilent && opening % 2 == 1);
+    effects.open(stream, /* onNewConnection= */ hasSilent && opening % 4 == 1);
     passed = gateway;
     // A proxy may send the new stream to the silent machine again.
     long interval = hasSilent ? Math.ceilDiv(silenceBound(), 4) : silenceBound();
