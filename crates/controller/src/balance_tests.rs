@@ -140,7 +140,8 @@ impl Model {
     fn prepare(&mut self, advice: &str) {
         let names = |step: &str, node: &mut u64| {
             let Some((_, rest)) = advice.split_once(step) else { return false };
-            rest.chars()
+            let list = rest.strip_prefix('s').unwrap_or(rest);
+            list.chars()
                 .take_while(|next| !next.is_alphabetic())
                 .any(|digit| digit.to_string() == node.to_string())
         };
