@@ -178,8 +178,11 @@ impl ClientError {
     /// The error of a write that was not sent, because the barrier before it has failed with this one.
     pub(crate) fn before_sending(self, timeout: Duration) -> Self {
         match self {
-            Self::DeadlineExceeded { call, timeout, attempts, last, .. } => {
-                Self::DeadlineExceeded { call, timeout, attempts, in_doubt: false, last }
+            Self::DeadlineExceeded { call, timeout, attempts: 1.., last, .. } => {
+                let why = format!(
+                    "an earlier write of this key may still be applied, and the request to prevent that has failed ({last})"
+                );
+                Self::never_sent(call, timeout, &why)
             }
             Self::Refused { call, refusal } if refusal.reason == "OUTCOME_UNKNOWN" => Self::never_sent(
                 call,
@@ -496,5 +499,14 @@ mod tests {
             assert_eq!(error.refusal().unwrap().reason, reason);
             assert_eq!(error.to_string(), "watch: too old");
         }
+    }
+
+    #[test]
+    fn a_write_behind_a_failed_barrier_has_made_no_attempt() {
+        let (call, timeout, last) = ("put", Duration::from_secs(1), "late".to_owned());
+        let barrier = ClientError::DeadlineExceeded { call, timeout, attempts: 1, in_doubt: true, last };
+        let error = barrier.before_sending(timeout);
+        assert!(matches!(error, ClientError::DeadlineExceeded { attempts: 0, .. }), "{error}");
+        assert!(!error.outcome_is_unknown());
     }
 }
