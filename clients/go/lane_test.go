@@ -206,6 +206,22 @@ func TestABacklogWaitsForTheWindowAndSkipsWhatIsTooLate(t *testing.T) {
 	}
 }
 
+func TestAnOutageDoesNotMakeTheBacklogTooLate(t *testing.T) {
+	c, s := openedScene(t)
+	c.received(s, &v3.StreamedResponses{Window: 1}, c.now)
+	var all []*streamedRequest
+	for range 3 {
+		all = append(all, c.get(15*time.Second, 10))
+	}
+	c.expectTags(s, 2)
+	c.now += 10 * time.Second
+	c.received(s, &v3.StreamedResponses{Window: 1, Responses: []*v3.StreamedResponse{{Tag: 2}}}, c.now)
+	c.expectTags(s, 3)
+	if !c.whyUnanswered(all[1]).sent {
+		t.Error("the second request was skipped")
+	}
+}
+
 func TestAQueueOutlastsStreamsThatFailAndKeepsItsOrder(t *testing.T) {
 	c, s := openedScene(t)
 	first, second := c.get(time.Minute, 10), c.get(time.Minute, 10)

@@ -49,8 +49,10 @@ type requestStream struct {
 	// empties has the tags of the empty requests that the next message begins with.
 	empties []uint64
 	window  int
-	// latency is how long the last request took.
+	// latency is how long the last request took, by the stream's clock.
 	latency time.Duration
+	// heardAt is when it had its last message, and heardFor what its clock showed then.
+	heardAt, heardFor time.Duration
 
 	// askedAt is when it first sent something since its last message, or 0.
 	askedAt time.Duration
@@ -89,7 +91,7 @@ func (r *streamedRequest) isStale() bool {
 
 // isTooLate reports whether it would probably time out with an unknown outcome, and delay others that need not.
 func (r *streamedRequest) isTooLate(now, latency time.Duration) bool {
-	return r.deadline-now < min((r.deadline-r.began)/2, timeLeftMin+3*latency)
+	return r.deadline-now < min((r.deadline-r.began)/4*3, timeLeftMin+3*latency)
 }
 
 // A requestQueue has the requests that no stream has, oldest first.
@@ -151,6 +153,12 @@ func newRequestStream(index int32, id *identity, now time.Duration) *requestStre
 // owes reports whether a gateway that lives would send a message soon.
 func (s *requestStream) owes() bool { return s.askedAt != 0 || len(s.waiting) > 0 }
 
+// clock stands still while the stream is silent. An outage, or a stall of this process, says nothing about how long the
+// next request will take.
+func (s *requestStream) clock(now time.Duration) time.Duration {
+	return s.heardFor + min(now-s.heardAt, silenceMin)
+}
+
 // ask sends an empty request, which withdraws the one that has its tag.
 func (s *requestStream) ask(tag uint64, now time.Duration) {
 	s.noteAsked(now)
@@ -194,7 +202,7 @@ func (s *requestStream) send(r *streamedRequest, isAlone bool, now time.Duration
 	s.waiting[s.lastTag] = r
 	r.stream = s
 	r.tag = s.lastTag
-	r.sentAt = now
+	r.sentAt = s.clock(now)
 	// The gateway should give up first, since only it can tell that nothing was written.
 	timeout := (r.deadline - now) / 10 * 9
 	return &v3.StreamedRequest{
@@ -216,6 +224,7 @@ func (s *requestStream) receive(message *v3.StreamedResponses, now time.Duration
 		roundTrip = now - s.askedAt
 	}
 	s.isOpen = true
+	s.heardFor, s.heardAt = s.clock(now), now
 	s.askedAt = 0
 	s.silence = 0
 	s.overtakenAt = 0
@@ -226,7 +235,7 @@ func (s *requestStream) receive(message *v3.StreamedResponses, now time.Duration
 	for _, response := range message.Responses {
 		if r := s.waiting[response.Tag]; r != nil {
 			delete(s.waiting, response.Tag)
-			s.latency = now - r.sentAt
+			s.latency = s.heardFor - r.sentAt
 			r.response = response
 			r.done <- struct{}{}
 		}

@@ -164,6 +164,15 @@ def test_a_backlog_waits_for_the_window_and_skips_what_is_too_late(scene, stream
     assert [scene.give_up(request) for request in requests[2:]] == [UNSENT, UNANSWERED, UNANSWERED]
 
 
+def test_an_outage_does_not_make_the_backlog_too_late(scene, stream):
+    scene.answer(stream, window=1)
+    requests = [scene.get(15) for _ in range(3)]
+    assert scene.tags(stream) == [2]
+    scene.now += 10
+    scene.answer(stream, 2, window=1)
+    assert scene.tags(stream) == [3] and scene.give_up(requests[1]) == UNANSWERED
+
+
 def test_a_message_has_about_64_kib_and_most_of_its_requests_time(scene, stream):
     for _ in range(3):
         scene.get(timeout=10, size=40 << 10)

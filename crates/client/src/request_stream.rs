@@ -25,6 +25,8 @@ const TIMEOUT_MS_MAX: u128 = 3_600_000;
 const WINDOW_DEFAULT: usize = 2_048;
 /// In a backlog, a request is sent only if it has this long left, plus three times what the last one took.
 const TIME_LEFT_MIN: Duration = Duration::from_millis(250);
+/// A stream's clock counts at most this much between two messages.
+const GAP_MAX: Duration = Duration::from_millis(300);
 
 /// Numbers the streams of a lane.
 pub(crate) type StreamId = u64;
@@ -71,7 +73,8 @@ pub(crate) struct Request {
     began: Instant,
     deadline: Instant,
     caller: oneshot::Sender<Outcome>,
-    sent_at: Instant,
+    /// By its stream's clock.
+    sent_at: Duration,
     sends: u32,
     was_lost: bool,
 }
@@ -86,7 +89,19 @@ impl Request {
     ) -> (Self, oneshot::Receiver<Outcome>) {
         let (caller, outcome) = oneshot::channel();
         let bytes = bytes + ENVELOPE_BYTES;
-        (Self { message, bytes, began, deadline, caller, sent_at: began, sends: 0, was_lost: false }, outcome)
+        (
+            Self {
+                message,
+                bytes,
+                began,
+                deadline,
+                caller,
+                sent_at: Duration::ZERO,
+                sends: 0,
+                was_lost: false,
+            },
+            outcome,
+        )
     }
 
     pub(crate) fn is_stale_get(&self) -> bool {
@@ -95,7 +110,7 @@ impl Request {
 
     /// Whether it would probably time out with an unknown outcome, and delay others that need not.
     fn is_too_late(&self, now: Instant, latency: Duration) -> bool {
-        self.deadline - now < ((self.deadline - self.began) / 2).min(TIME_LEFT_MIN + 3 * latency)
+        self.deadline - now < ((self.deadline - self.began) / 4 * 3).min(TIME_LEFT_MIN + 3 * latency)
     }
 
     pub(crate) fn end(self, exit: Exit) {
@@ -169,8 +184,11 @@ pub(crate) struct RequestStream {
     /// The tags of the empty requests that the next message begins with.
     empties: VecDeque<u64>,
     window: usize,
-    /// How long the last request took.
+    /// How long the last request took, by the stream's clock.
     latency: Duration,
+    /// When it had its last message, and what its clock showed then.
+    heard_at: Instant,
+    heard_for: Duration,
     /// When it first sent something since its last message.
     asked_at: Option<Instant>,
     /// Whether no request was waiting at `asked_at`, so that the next message shows the round trip.
@@ -193,6 +211,8 @@ impl RequestStream {
             empties: VecDeque::from([CHECK_TAG]),
             window: 0,
             latency: Duration::ZERO,
+            heard_at: now,
+            heard_for: Duration::ZERO,
             asked_at: Some(now),
             was_idle: true,
         }
@@ -205,6 +225,12 @@ impl RequestStream {
     /// Whether a gateway that lives would send a message soon.
     pub(crate) fn owes(&self) -> bool {
         self.asked_at.is_some() || !self.waiting.is_empty()
+    }
+
+    /// Stands still while the stream is silent. An outage, or a stall of this process, says nothing about how long the next
+    /// request will take.
+    fn clock(&self, now: Instant) -> Duration {
+        self.heard_for + (now - self.heard_at).min(GAP_MAX)
     }
 
     /// Queues an empty request.
@@ -256,7 +282,7 @@ impl RequestStream {
     fn send(&mut self, tag: u64, mut request: Request, is_alone: bool, now: Instant) -> StreamedRequest {
         self.note_asked(now);
         self.was_used = true;
-        request.sent_at = now;
+        request.sent_at = self.clock(now);
         request.sends += 1;
         // The gateway should give up first, since only it can tell that nothing was written.
         let timeout_ms = ((request.deadline - now) / 10 * 9).as_millis().clamp(1, TIMEOUT_MS_MAX) as u32;
@@ -272,12 +298,13 @@ impl RequestStream {
     pub(crate) fn receive(&mut self, message: StreamedResponses, now: Instant) -> Option<Duration> {
         let round_trip = self.asked_at.take().filter(|_| self.was_idle).map(|asked_at| now - asked_at);
         self.is_open = true;
+        (self.heard_for, self.heard_at) = (self.clock(now), now);
         self.silence = Duration::ZERO;
         self.overtaken_at = None;
         self.window = if message.window > 0 { message.window as usize } else { WINDOW_DEFAULT };
         for response in message.responses {
             if let Some(request) = self.waiting.remove(&response.tag) {
-                self.latency = now - request.sent_at;
+                self.latency = self.heard_for.saturating_sub(request.sent_at);
                 request.end(Exit::Response {
                     result: response.result,
                     stream: self.id,

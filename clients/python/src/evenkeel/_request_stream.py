@@ -20,6 +20,8 @@ _EMPTY_TIMEOUT_MS = 1000
 _WINDOW_DEFAULT = 2048
 # In a backlog, a request is sent only if it has this long left, plus three times what the last one took.
 _SECONDS_LEFT_MIN = 0.25
+# A stream's clock counts at most this much between two messages.
+_GAP_SECONDS_MAX = 0.3
 
 # An encoded response, or a failure. `None` asks for a single call within the same attempt.
 type Outcome = bytes | Status | None
@@ -27,7 +29,7 @@ type Outcome = bytes | Status | None
 
 def is_too_late(began: float, deadline: float, now: float, latency: float) -> bool:
     """Whether a request would probably time out with an unknown outcome, and delay others that need not."""
-    return deadline - now < min((deadline - began) / 2, _SECONDS_LEFT_MIN + 3 * latency)
+    return deadline - now < min((deadline - began) * 3 / 4, _SECONDS_LEFT_MIN + 3 * latency)
 
 
 @dataclass(eq=False, slots=True)
@@ -42,6 +44,7 @@ class Request:
     wake: Callable[[], object]
     stream: RequestStream | None = None
     tag: int = CHECK_TAG
+    # By its stream's clock.
     sent_at: float = 0
     # It was sent on a stream that has ended without its response, and may have been applied.
     was_lost: bool = False
@@ -128,6 +131,9 @@ class RequestStream:
         self._window = _WINDOW_DEFAULT
         # How long the last request took.
         self.latency = 0.0
+        # When it had its last message, and what its clock showed then.
+        self._heard_at = now
+        self._heard_for = 0.0
 
         # When it first sent something since its last message.
         self._asked_at: float | None = now
@@ -183,6 +189,7 @@ class RequestStream:
         """Hands the responses to their callers. Returns the round trip, if the message shows that."""
         round_trip = now - self._asked_at if self._asked_at is not None and self._was_idle else None
         self.is_open = True
+        self._heard_for, self._heard_at = self._clock(now), now
         self._asked_at = None
         self.silence_ms = 0
         self.overtaken_at_ms = None
@@ -190,10 +197,14 @@ class RequestStream:
         for response in message.responses:
             # Nobody waits for the response to an empty request.
             if request := self.waiting.pop(response.tag, None):
-                self.latency = now - request.sent_at
+                self.latency = self._heard_for - request.sent_at
                 request.is_answered = True
                 request.finish(_outcome(response), self.gateway)
         return round_trip
+
+    def _clock(self, now: float) -> float:
+        """Stands still while the stream is silent. An outage or a stall says nothing about the next request's latency."""
+        return self._heard_for + min(now - self._heard_at, _GAP_SECONDS_MAX)
 
     def _note_asked(self, now: float) -> None:
         if self._asked_at is None:
@@ -207,7 +218,7 @@ class RequestStream:
         self.waiting[self._last_tag] = request
         request.stream = self
         request.tag = self._last_tag
-        request.sent_at = now
+        request.sent_at = self._clock(now)
         sent = message.requests.add()
         sent.tag = request.tag
         # The gateway should give up first, since only it can tell that nothing was written.

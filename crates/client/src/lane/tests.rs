@@ -228,6 +228,19 @@ fn a_backlog_waits_for_the_window_and_skips_what_is_too_late() {
 }
 
 #[test]
+fn an_outage_does_not_make_the_backlog_too_late() {
+    let mut scene = Scene::opened();
+    scene.answer_with_window(1, &[], 1);
+    for _ in 0..3 {
+        scene.get_with(Duration::from_secs(15), Consistency::Linearizable);
+    }
+    assert_eq!(scene.tags(1), [2]);
+    scene.now += Duration::from_secs(10);
+    scene.answer_with_window(1, &[2], 1);
+    assert_eq!(scene.tags(1), [3]);
+}
+
+#[test]
 fn a_queue_outlasts_streams_that_fail_and_keeps_its_order() {
     let mut scene = Scene::opened();
     let sent = [scene.get(), scene.get()];

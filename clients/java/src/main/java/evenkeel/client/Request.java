@@ -33,6 +33,9 @@ final class Request {
   /** When {@link #stream} took it. */
   long sentAt = Time.NEVER;
 
+  /** The same by its stream's clock. */
+  long sentAtByStream;
+
   /** When it was first sent on a stream that has ended and left it in doubt. */
   long lostAt = Time.NEVER;
 
@@ -58,7 +61,7 @@ final class Request {
 
   /** Whether it would probably time out with an unknown outcome, and delay others that need not. */
   boolean isTooLate(long now, long latency) {
-    return deadline - now < Math.min((deadline - began) / 2, TIME_LEFT_MILLIS_MIN + 3 * latency);
+    return deadline - now < Math.min((deadline - began) / 4 * 3, TIME_LEFT_MILLIS_MIN + 3 * latency);
   }
 
   /** Its stream has ended without its response. */

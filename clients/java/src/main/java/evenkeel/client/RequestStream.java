@@ -65,6 +65,12 @@ final class RequestStream {
   /** How long the last request took. */
   private long latency;
 
+  /** When it had its last message. */
+  private long heardAt;
+
+  /** What its clock showed then. */
+  private long heardFor;
+
   /** When it first sent something since its last message. */
   private long askedAt = Time.NEVER;
 
@@ -146,6 +152,8 @@ final class RequestStream {
   /** Returns the requests that the message has answered. */
   List<Request> receive(StreamedResponses message, long now) {
     isOpen = true;
+    heardFor = clock(now);
+    heardAt = now;
     askedAt = Time.NEVER;
     silence = 0;
     overtakenAt = Time.NEVER;
@@ -155,7 +163,7 @@ final class RequestStream {
       // The responses to empty requests and to abandoned ones find nothing.
       Request request = waiting.remove(response.getTag());
       if (request != null) {
-        latency = now - request.sentAt;
+        latency = heardFor - request.sentAtByStream;
         request.response = response;
         answered.add(request);
       }
@@ -178,6 +186,7 @@ final class RequestStream {
     request.stream = this;
     request.tag = ++lastTag;
     request.sentAt = now;
+    request.sentAtByStream = clock(now);
     waiting.put(request.tag, request);
     return request.encode(isAlone);
   }
@@ -187,5 +196,13 @@ final class RequestStream {
       wasIdle = !hasRequests();
       askedAt = now;
     }
+  }
+
+  /**
+   * Stands still while the stream is silent. An outage, or a stall of this process, says nothing
+   * about how long the next request will take.
+   */
+  private long clock(long now) {
+    return heardFor + Math.clamp(now - heardAt, 0, Lane.SILENCE_MILLIS_MIN);
   }
 }

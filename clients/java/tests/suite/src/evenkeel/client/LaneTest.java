@@ -162,6 +162,18 @@ class LaneTest implements Lane.Effects {
   }
 
   @Test
+  void anOutageDoesNotMakeTheBacklogTooLate() {
+    RequestStream stream = served();
+    answerWithWindow(stream, 1);
+    List<Request> all = LongStream.of(15_000, 15_000, 15_000).mapToObj(this::get).toList();
+    assertTags(stream, 2);
+    now += 10_000;
+    answerWithWindow(stream, 1, 2);
+    assertTags(stream, 3);
+    assertEquals(now, all.get(1).sentAt);
+  }
+
+  @Test
   void aMessageEndsAtItsSizeAndOnlyALoneRequestTakesAnySize() {
     RequestStream stream = served();
     get(MINUTE);
