@@ -46,6 +46,9 @@ pub struct Nemesis {
     /// The fault that follows a step of a move, and when.
     ambush: Option<(Duration, Ambush)>,
     next_at: Duration,
+    /// A broker with lease reads, whose reset is the first fault. Later, the cluster is seldom healthy enough to elect its
+    /// successor within a read lease.
+    first_reset: Option<usize>,
     remedies: Vec<(Duration, Undo)>,
     /// Which brokers may exit on their own, because their disk fails or has corrupted their WAL.
     disk_trouble: Vec<bool>,
@@ -70,6 +73,7 @@ impl Nemesis {
             clocks: shape.clocks,
             ambush: None,
             next_at: Duration::from_secs(2),
+            first_reset: (0..shape.brokers).find(|node| shape.lease_reads.on(*node)),
             remedies: Vec::new(),
             disk_trouble: vec![false; count],
             down: vec![false; count],
@@ -109,7 +113,10 @@ impl Nemesis {
             let pause = self.rng.millis(200, 12_000 / self.machines.len().max(4) as u64);
             // Moves attract faults of their own, and must still get somewhere.
             self.next_at = now + pause * if self.shape.changes.is_some() { 4 } else { 1 };
-            self.strike(now, sim, shared);
+            match self.first_reset.take() {
+                Some(node) => self.reset(node, now, sim, shared),
+                None => self.strike(now, sim, shared),
+            }
         }
         self.disturb_moves(now, sim, shared);
         let outages = self.accidents.act(&mut shared.lock(), self.flipped.as_ref().map(|bit| bit.node));
