@@ -454,3 +454,22 @@ async fn streams_are_bounded_and_finish_on_shutdown() {
     let status = tokio::time::timeout(PATIENCE, ended).await.unwrap().unwrap().unwrap_err();
     assert_eq!((status.code(), error_info(&status).reason.as_str()), (Code::Unavailable, "STOPPING"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_gateway_that_hears_no_majority_opens_a_paced_stream_late() {
+    let harness = Harness::start(3).await;
+    let time_to_open = async || {
+        let (_messages, receiver) = mpsc::channel::<StreamedRequests>(1);
+        let mut request = tonic::Request::new(ReceiverStream::new(receiver));
+        request.metadata_mut().insert("evenkeel-progress", "true".parse().unwrap());
+        let began = tokio::time::Instant::now();
+        harness.requests().stream(request).await.unwrap();
+        began.elapsed()
+    };
+    assert!(time_to_open().await < Duration::from_millis(100));
+    harness.cluster.kill(1);
+    harness.cluster.kill(2);
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert!(time_to_open().await >= Duration::from_millis(250));
+    harness.stop().await;
+}

@@ -35,7 +35,7 @@ use evenkeel_server::http::MemoryPermit;
 use futures::Stream;
 use futures::future::BoxFuture;
 use prost::Message;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::{Request, Status};
 
@@ -53,6 +53,10 @@ use crate::progress;
 use crate::records::service::RecordsService;
 use crate::refusals::Refusal;
 use crate::rights::Rights;
+
+/// A gateway that hears no majority opens a paced stream this late, so that the client's next one opens first if that
+/// reaches a better gateway. It still serves, because the majority may be down.
+const CUT_OFF_WAIT: Duration = Duration::from_millis(250);
 
 /// The responses to one client's requests. A message comes with the permits of its reads.
 pub(crate) struct RequestStream<S> {
@@ -87,13 +91,16 @@ impl RecordsService {
     {
         let rights = self.rights(&request)?;
         let is_paced = progress::is_asked_for(request.metadata().as_ref());
-        // A paced stream opens at once, because its client would take a wait for silence.
+        // A paced stream waits for no broker, because its client would take that for silence.
         let open = if is_paced {
             self.client_streams.acquire(1).map_err(Refusal::Full)?
         } else {
             self.admit_unpaced(request.metadata().contains_key(OPTIONAL_STREAM)).await?
         };
         self.router.isolation.admit().await?;
+        if is_paced && self.router.links.lacks_majority() {
+            sleep(CUT_OFF_WAIT).await;
+        }
         let service = self.this.upgrade().ok_or(Refusal::Stopping)?;
         let turn = request.extensions().get().cloned().unwrap_or_default();
         let pacing = is_paced.then(|| Pacing::new(request.extensions().get().cloned().unwrap_or_default()));
