@@ -128,7 +128,6 @@ pub struct ChangeRequest {
     pub break_batches: bool,
     /// Start only if the plan still has this fingerprint, which a dry run reports. Absent in any response.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(nullable = false)]
     pub plan: Option<String>,
 }
 
