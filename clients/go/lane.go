@@ -226,6 +226,7 @@ func (w *lane) ended(s *requestStream, f *failure, now time.Duration) {
 	// The refusal of earlier credentials says nothing about those of the calls that wait now.
 	isRefusal := !s.isOpen && s.identity == w.identity
 	w.hasMetIsolation = w.hasMetIsolation || isRefusal && f.reason == "NO_LEADER"
+	hasEndedCalls := false
 	if isRefusal && w.current == nil {
 		// A dead gateway says less than one that has refused.
 		if w.last == nil || f.fromEvenkeel || !w.last.fromEvenkeel {
@@ -233,6 +234,7 @@ func (w *lane) ended(s *requestStream, f *failure, now time.Duration) {
 			w.lastIndex = s.index
 		}
 		isForAll := !f.isTransient() || f.isAboutTLS
+		hasEndedCalls = isForAll && w.queue.requests.Len() > 0
 		w.queue.fail(f, func(r *streamedRequest) bool { return isForAll || w.isIsolated() && r.isStale() })
 	}
 	if wasWanted {
@@ -241,7 +243,8 @@ func (w *lane) ended(s *requestStream, f *failure, now time.Duration) {
 		}
 		w.failures++
 		w.pause = 0
-		if w.failures >= len(w.gateways.addresses)+1 {
+		// A pause spaces the attempts of calls that still wait. A new call should learn of a refusal at once.
+		if w.failures > len(w.gateways.addresses) && !hasEndedCalls {
 			w.pause = max(backoff(min(w.failures, laneFailuresMax)), f.retryAfter)
 		}
 	}

@@ -148,6 +148,21 @@ func TestARefusalByAnIsolatedGatewaySparesTheNextStreamANewConnection(t *testing
 	}
 }
 
+func TestEachCallLearnsOfAFinalRefusalAtOnce(t *testing.T) {
+	c := newScene(t)
+	refusal := &failure{code: codes.Unauthenticated, reason: "UNKNOWN_TOKEN", fromEvenkeel: true}
+	for number := range 10 {
+		r := c.get(time.Minute, 10)
+		if len(c.opened) != number+1 {
+			t.Fatalf("%d calls have begun %d streams", number+1, len(c.opened))
+		}
+		c.ended(c.opened[number], refusal, c.now)
+		if r.failure != refusal {
+			t.Fatalf("call %d has the failure %v", number, r.failure)
+		}
+	}
+}
+
 func TestNothingIsSentAgainIfBothStreamsRespondAfterAStall(t *testing.T) {
 	c, s := openedScene(t)
 	r := c.get(time.Minute, 10)

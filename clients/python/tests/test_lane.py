@@ -224,6 +224,13 @@ def test_only_a_final_refusal_or_tls_ends_the_waiting_calls(scene, status, is_ab
     assert scene.give_up(request).message == status.message and request.outcome.did_nothing
 
 
+def test_each_call_learns_of_a_final_refusal_at_once(scene):
+    for number in range(10):
+        request = scene.get()
+        scene.lane.ended(scene.opened[number], Status(Code.UNAUTHENTICATED, "no", "UNKNOWN_TOKEN"), scene.now)
+        assert request.outcome.reason == "UNKNOWN_TOKEN"
+
+
 def test_only_stale_gets_leave_the_queue_at_an_isolated_gateway(scene):
     before = [scene.get(), scene.get(consistency=CONSISTENCY_STALE)]
     scene.lane.ended(scene.opened[0], ISOLATED, scene.now)

@@ -165,12 +165,14 @@ class Lane:
         # The refusal of earlier credentials says nothing about those of the calls that wait now.
         is_refusal = not stream.is_open and stream.identity == self.identity
         self._has_met_isolation |= is_refusal and status.reason == "NO_LEADER"
+        has_ended_calls = False
         if is_refusal and not self.current:
             refusal = replace(status, is_unsent=True), stream.gateway
             # A dead gateway says less than one that has refused.
             if not self._last or status.reason or not self._last[0].reason:
                 self._last = refusal
             if is_about_tls or not status.may_pass:
+                has_ended_calls = bool(self.queue.requests)
                 self.queue.finish(*refusal)
             elif self._is_isolated():
                 self.queue.finish(None, only_stale=True)
@@ -179,7 +181,8 @@ class Lane:
                 self._passed = stream.gateway
             self._failures += 1
             self._pause_ms = 0
-            if self._failures > len(self._choice.order):
+            # A pause spaces the attempts of calls that still wait. A new call should learn of a refusal at once.
+            if self._failures > len(self._choice.order) and not has_ended_calls:
                 self._pause_ms = max(backoff(min(self._failures, _FAILURES_MAX)), status.retry_after or 0) * 1000
         self._open_if_due(now)
 

@@ -293,19 +293,18 @@ impl<E: Effects> Lane<E> {
         let is_refusal = !stream.is_open && stream.identity == self.effects.identity();
         self.has_met_isolation |= is_refusal && is_isolation(&failure.status);
         self.close(index, !has_answered_all(&failure.status));
-        if is_refusal && self.current.is_none() {
-            self.refused(failure);
-        }
+        let has_ended_calls = is_refusal && self.current.is_none() && self.refused(failure);
         if was_wanted {
             self.passed.get_or_insert(failure.gateway);
             self.failures += 1;
-            self.pause = self.pause_after(failure);
+            // A pause spaces the attempts of calls that still wait. A new call should learn of a refusal at once.
+            self.pause = if has_ended_calls { Duration::ZERO } else { self.pause_after(failure) };
         }
         self.open_if_due(now);
     }
 
-    /// Takes the failure of a stream that has not opened, while no other serves.
-    fn refused(&mut self, failure: &StreamFailure) {
+    /// Takes the failure of a stream that has not opened, while no other serves. Returns whether calls have failed with it.
+    fn refused(&mut self, failure: &StreamFailure) -> bool {
         // A dead gateway says less than one that has refused.
         let says_more =
             |last: &StreamFailure| is_from_gateway(&last.status) && !is_from_gateway(&failure.status);
@@ -313,10 +312,14 @@ impl<E: Effects> Lane<E> {
             self.last_failure = Some(failure.clone());
         }
         if retry_advice(&failure.status) == Retry::Never || failure.tls_problem.is_some() {
+            let has_calls = !self.queue.is_empty();
             self.queue.end_all(|_| true, || Exit::NoStream(failure.clone()));
-        } else if self.is_isolated() {
+            return has_calls;
+        }
+        if self.is_isolated() {
             self.queue.end_all(Request::is_stale_get, || Exit::NeedsCall);
         }
+        false
     }
 
     fn pause_after(&self, failure: &StreamFailure) -> Duration {

@@ -334,6 +334,16 @@ fn a_final_refusal_ends_the_queue_unless_the_credentials_have_changed() {
 }
 
 #[test]
+fn each_call_learns_of_a_final_refusal_at_once() {
+    let mut scene = Scene::new();
+    for stream in 1..=10 {
+        let tag = scene.get();
+        scene.end(stream, status_with(Code::Unauthenticated, "UNKNOWN_TOKEN"));
+        assert!(matches!(scene.outcome(tag).unwrap().exit, Exit::NoStream(_)));
+    }
+}
+
+#[test]
 fn only_a_lone_get_that_was_not_lost_may_have_any_size() {
     let mut scene = Scene::opened();
     let any_sizes = |scene: &mut Scene, stream| -> Vec<bool> {

@@ -200,7 +200,10 @@ final class Lane {
         passed = stream.gateway;
       }
       pause = 0;
-      if (++failures > rotation.addresses.size()) {
+      // A pause spaces the attempts of calls that still wait. A new call should learn of a refusal
+      // at once.
+      boolean hasEndedCalls = isForAllCalls(failure) && !failed.isEmpty();
+      if (++failures > rotation.addresses.size() && !hasEndedCalls) {
         pause = Math.max(Time.backoff(Math.min(failures, FAILURES_MAX)), failure.retryAfter());
       }
     }
@@ -382,10 +385,14 @@ final class Lane {
       lastFailure = failure;
       lastFailedGateway = stream.gateway;
     }
-    if (!failure.isTransient() || failure.isAboutTls()) {
+    if (isForAllCalls(failure)) {
       return queue.fail(failure, _ -> true);
     }
     return isIsolated() ? queue.fail(failure, request -> request.isStale) : List.of();
+  }
+
+  private static boolean isForAllCalls(Failure failure) {
+    return !failure.isTransient() || failure.isAboutTls();
   }
 
   /** The requests of the streams that it closes go to the front of the queue, in doubt. */

@@ -229,6 +229,16 @@ class LaneTest implements Lane.Effects {
   }
 
   @Test
+  void eachCallLearnsOfAFinalRefusalAtOnce() {
+    Failure refusal = failure(Status.Code.UNAUTHENTICATED, "UNKNOWN_TOKEN");
+    for (int number = 0; number < 10; number++) {
+      Request request = get(MINUTE);
+      assertEquals(number + 1, opened.size());
+      assertEquals(List.of(request), lane.ended(opened.get(number), refusal, now));
+    }
+  }
+
+  @Test
   void aRefusalByAnIsolatedGatewaySparesTheNextStreamANewConnection() {
     RequestStream stream = served();
     get(MINUTE);
