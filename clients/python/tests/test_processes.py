@@ -89,14 +89,19 @@ sys.modules["uwsgi"] = types.SimpleNamespace(worker_id=lambda master=os.getpid()
 def test_no_connection_crosses_a_fork(name, first, fork, work, fork_support):
     # The child could read from it or write to it.
     program = f"""
-import pathlib
+import contextlib, pathlib
 
 def sockets():
-    return [one.name for one in pathlib.Path("/proc/self/fd").iterdir() if int(one.name) > 2 and one.is_socket()]
+    for one in pathlib.Path("/proc/self/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            if int(one.name) > 2 and (target := os.readlink(one)).startswith("socket:"):
+                yield target
 
 {work}
+before = set(sockets())
 in_child(lambda: client.increment(name), {fork})
-assert not sockets()
+# The parent may have connected again since, for work in the background.
+assert before.isdisjoint(sockets())
 """
     assert run(program, name, first) == ""
 
@@ -460,11 +465,9 @@ for _ in range(10):
 def test_a_child_refuses_grpcio_while_the_shared_stream_is_open(name):
     program = """
 client.get(name)
-# Without hooks, a child hangs if another thread was at work during the fork, or had asked for the interpreter's lock.
-evenkeel._shared_streams.TICK_MS = 600_000
-sys.setswitchinterval(600)
-time.sleep(1.1)
-in_child(lambda: client.get(name), ctypes.PyDLL(None).fork)
+# A child without hooks differs from its parent by its id. A real one can hang on a lock of the stream's threads.
+os.getpid = lambda parent=os.getpid(): parent + 1
+in_child(lambda: client.get(name), fork=lambda: 0)
 """
     assert "--lazy-apps" in run(program, name)
 

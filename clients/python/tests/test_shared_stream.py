@@ -143,7 +143,12 @@ class TestWithoutSilence:
         assert [headers["evenkeel-progress"] for headers in fake.streams] == ["true"] and not fake.calls
 
     def test_a_write_that_only_a_proxy_has_refused_was_not_sent(self, run, fake):
-        fake.serve = lambda _, context: context.abort(grpc.StatusCode.UNAVAILABLE, "no upstream")
+        def serve(messages, context):
+            # If the client's write fails first, `grpc.aio` replaces the status with one of its own.
+            next(messages)
+            context.abort(grpc.StatusCode.UNAVAILABLE, "no upstream")
+
+        fake.serve = serve
         error = run(put, fake.address, timeout=2)
         assert isinstance(error, evenkeel.Unavailable) and "no upstream" in str(error) and not fake.calls
 
