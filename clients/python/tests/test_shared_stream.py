@@ -270,18 +270,23 @@ class TestWithoutSilence:
 
 
 @pytest.mark.usefixtures("patient")
-def test_a_cancelled_write_is_withdrawn_before_the_next(fake, until):
+@pytest.mark.parametrize("is_first_loop", [True, False])
+def test_a_cancelled_write_is_withdrawn_before_the_next(fake, until, is_first_loop):
     def respond_after_withdrawal(requests, context):
         return Fake.respond(fake, requests, context) if fake.withdrawn else ()
 
     async def main():
-        async with aio.Client(fake.address, timeout=60, attempt_timeout=30) as client:
+        async with client:
             cancelled = asyncio.ensure_future(client.put("key", "first"))
             await asyncio.to_thread(until, lambda: fake.streamed)
             cancelled.cancel()
             await asyncio.wait([cancelled])
             await client.put("key", "second")
 
+    client = aio.Client(fake.address, timeout=60, attempt_timeout=30)
+    if not is_first_loop:
+        asyncio.run(client.put("other", "value"))
+        fake.streamed.clear()
     fake.respond = respond_after_withdrawal
     asyncio.run(main())
     first, second = fake.streamed

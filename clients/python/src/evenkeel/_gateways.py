@@ -136,7 +136,8 @@ class _SharedStreams(SharedStreams[_Connection]):
         # The threads that are making an attempt.
         self.callers: set[int] = set()
 
-    def exchange(self, attempt: Attempt, done: queue.SimpleQueue[None]) -> Outcome:
+    def exchange(self, attempt: Attempt) -> Outcome:
+        done: queue.SimpleQueue[None] = queue.SimpleQueue()
         if not (queued := self.enqueue(attempt, partial(done.put, None))):
             return None
         try:
@@ -249,8 +250,7 @@ class Gateways:
                 else:
                     time.sleep(step)
 
-    def send(self, attempt: Attempt, done: queue.SimpleQueue[None] | None = None) -> Outcome:
-        """Anything that is put into `done` gives up a wait for a shared stream."""
+    def send(self, attempt: Attempt) -> Outcome:
         streams = self.streams
         streams.connections.admit()
         caller = threading.get_ident()
@@ -261,7 +261,7 @@ class Gateways:
             streams.callers.add(caller)
             if attempt.streamed is None:
                 return self._call(streams, attempt, may_stream=True)
-            return streams.exchange(attempt, done or queue.SimpleQueue())
+            return streams.exchange(attempt)
         finally:
             streams.callers.discard(caller)
 

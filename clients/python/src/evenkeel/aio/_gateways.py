@@ -2,7 +2,6 @@
 
 import asyncio
 import math
-import queue
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import closing, suppress
@@ -21,8 +20,9 @@ from evenkeel._shared_streams import Carrier, SharedStreams
 from evenkeel._status import CLOSED, DISCONNECTED, UNSENT, Status
 from evenkeel._streams import ENDED, Feed
 from evenkeel._tls_problem import accepts_only_tls
+from evenkeel.aio._across_threads import exchange_across_threads
 from evenkeel.aio._backlog import Backlog
-from evenkeel.aio._handles import Handle, in_thread
+from evenkeel.aio._handles import Handle, in_thread, wake
 
 # grpcio needs about so many turns of the loop to hand over a message that has arrived.
 _TURNS_PER_READ = 5
@@ -48,12 +48,6 @@ async def _let_callers_return(carrier: Carrier[_Connection]) -> None:
         before = queued
         for _ in range(_TURNS_PER_READ):
             await asyncio.sleep(0)
-
-
-def _wake(done: asyncio.Future[None]) -> bool:
-    if is_waiting := not done.done():
-        done.set_result(None)
-    return is_waiting
 
 
 def _receive(response: Awaitable[object]) -> asyncio.Task[bytes | Status]:
@@ -99,9 +93,10 @@ class _Connection(Connection):
     async def close(self) -> None:
         self.is_closed = True
         # Its loop may be closed.
-        with suppress(RuntimeError):
-            for call in list(self.uses):
+        for call in list(self.uses):
+            with suppress(RuntimeError):
                 call.cancel()
+        with suppress(RuntimeError):
             await self.channel.close()
 
 
@@ -112,9 +107,8 @@ class _Connections(Connections[_Connection]):
         super().__init__(calls)
         self.loop = asyncio.get_running_loop()
         self._tasks: set[asyncio.Task[None]] = set()
+        self.is_of_first_loop = earlier is None
         if earlier:
-            # A program whose loops are all brief would otherwise never review its gateway.
-            self._reviews = earlier._reviews
             self.start(earlier.close())
 
     async def close(self) -> None:
@@ -154,7 +148,7 @@ class _SharedStreams(SharedStreams[_Connection]):
         began = now()
         deadline = began + self._calls.timeout
         done: asyncio.Future[None] = self.connections.loop.create_future()
-        self._backlog.add(began, deadline, partial(_wake, done))
+        self._backlog.add(began, deadline, partial(wake, done))
         await self._wait(done, deadline)
         if (left := deadline - now()) <= 0:
             raise errors.Unavailable(f"the call failed for {self._calls.timeout:g} s: {UNSENT.message}")
@@ -162,7 +156,7 @@ class _SharedStreams(SharedStreams[_Connection]):
 
     async def exchange(self, attempt: Attempt) -> Outcome:
         done: asyncio.Future[None] = self.connections.loop.create_future()
-        if not (queued := self.enqueue(attempt, partial(_wake, done))):
+        if not (queued := self.enqueue(attempt, partial(wake, done))):
             return None
         try:
             await self._wait(done, attempt.deadline)
@@ -199,7 +193,7 @@ class _SharedStreams(SharedStreams[_Connection]):
 
     def _expire(self, slot: int) -> None:
         for done in self._slots.pop(slot)[1]:
-            _wake(done)
+            wake(done)
 
     def _start_ticks(self) -> bool:
         self.connections.start(self._tick()).add_done_callback(self._stop_if_cancelled)
@@ -319,9 +313,12 @@ class Gateways:
     async def _send(self, attempt: Attempt) -> Outcome:
         if self._closed:
             return CLOSED
-        if not (streams := self.streams()):
-            done: queue.SimpleQueue[None] = queue.SimpleQueue()
-            return await in_thread(partial(self.blocking.send, attempt, done), partial(done.put, None))
+        streams = self.streams()
+        # A program that has had one loop may have one for each call. The blocking client's stream outlives them all.
+        if not streams or not streams.connections.is_of_first_loop:
+            if attempt.streamed is not None:
+                return await exchange_across_threads(self.blocking, attempt)
+            return await in_thread(partial(self.blocking.send, attempt), lambda: None)
         streams.connections.admit()
         if attempt.streamed is not None:
             return await streams.exchange(attempt)

@@ -72,6 +72,13 @@ class LoopLost(asyncio.Event):
         return super().is_set() or self._source.is_set()
 
 
+def wake(done: asyncio.Future[None]) -> bool:
+    """Returns whether somebody was still waiting."""
+    if is_waiting := not done.done():
+        done.set_result(None)
+    return is_waiting
+
+
 async def in_thread[T](work: Callable[[], T], abandon: Callable[[], object]) -> T:
     """Not in the loop's executor, which waiters would fill. A cancellation calls `abandon`, which must not block."""
     done: Future[T] = Future()
