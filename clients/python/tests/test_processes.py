@@ -1,50 +1,17 @@
 """Forks, snapshots and green threads. tests/e2e/interfaces/python_servers has the real servers."""
 
 import copy
-import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from programs import run
 
 import evenkeel
 from evenkeel._process import this_process
 
-PRELUDE = """
-import asyncio, ctypes, os, sys, threading, time, traceback, evenkeel, evenkeel.aio
-name, client = sys.argv[1], evenkeel.Client(timeout=60)
-
-def has_stream(streams):
-    return any(stream.is_open for stream in streams._carriers.copy())
-
-def fork_without_hooks():
-    while any(thread.name == "evenkeel-connection" for thread in threading.enumerate()):
-        time.sleep(0.02)
-    return ctypes.PyDLL(None).fork()
-
-def in_child(work, fork=os.fork):
-    if not (child := fork()):
-        try:
-            work()
-        except evenkeel.EvenkeelError as error:
-            print(error, flush=True)
-        except BaseException:
-            traceback.print_exc()
-            os._exit(1)
-        os._exit(0)
-    assert os.waitpid(child, 0)[1] == 0
-"""
 GEVENT = "import gevent.monkey; gevent.monkey.patch_all()\n"
 INIT_GEVENT = GEVENT + "import grpc.experimental.gevent; grpc.experimental.gevent.init_gevent()\n"
 EVENTLET = "import eventlet; eventlet.monkey_patch()\n"
-
-
-def run(program, name, first=""):
-    """Returns what it has printed."""
-    command = [sys.executable, "-c", first + PRELUDE + program, name]
-    ran = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
-    assert ran.returncode == 0, ran.stderr
-    return ran.stdout
 
 
 # A fork without hooks has to wait until the stream has closed by age.
@@ -78,6 +45,16 @@ def fork_support(request, monkeypatch):
         monkeypatch.setenv("GRPC_ENABLE_FORK_SUPPORT", request.param)
 
 
+SOCKETS = """
+def sockets():
+    import contextlib, pathlib, stat
+    inodes = {}
+    for one in pathlib.Path("/proc/self/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            if int(one.name) > 2 and stat.S_ISSOCK((status := one.stat()).st_mode):
+                inodes[int(one.name)] = status.st_ino
+    return inodes
+"""
 UWSGI_MASTER = """
 import os, sys, types
 sys.modules["uwsgi"] = types.SimpleNamespace(worker_id=lambda master=os.getpid(): os.getpid() - master, mule_id=int)
@@ -89,19 +66,12 @@ sys.modules["uwsgi"] = types.SimpleNamespace(worker_id=lambda master=os.getpid()
 def test_no_connection_crosses_a_fork(name, first, fork, work, fork_support):
     # The child could read from it or write to it.
     program = f"""
-import contextlib, pathlib
-
-def sockets():
-    for one in pathlib.Path("/proc/self/fd").iterdir():
-        with contextlib.suppress(FileNotFoundError):
-            if int(one.name) > 2 and (target := os.readlink(one)).startswith("socket:"):
-                yield target
-
+{SOCKETS}
 {work}
-before = set(sockets())
+before = set(sockets().values())
 in_child(lambda: client.increment(name), {fork})
 # The parent may have connected again since, for work in the background.
-assert before.isdisjoint(sockets())
+assert before.isdisjoint(sockets().values())
 """
     assert run(program, name, first) == ""
 
@@ -132,14 +102,6 @@ client.increment(name)
 assert client.get(name) and not has_stream(client._gateways.streams)
 """
     assert run(program, name) == "" and client.get(name).value == b"1"
-
-
-SOCKETS = """
-def sockets():
-    import pathlib
-    every = [one for one in pathlib.Path("/proc/self/fd").iterdir() if int(one.name) > 2 and one.is_socket()]
-    return {int(one.name): one.stat().st_ino for one in every}
-"""
 
 
 @pytest.mark.parametrize("first", ["", INIT_GEVENT])
@@ -476,49 +438,6 @@ in_child(lambda: client.get(name), fork=lambda: 0)
 def test_green_threads_that_would_hang_get_no_shared_stream(client, name, first):
     run(BUSY + "finish(burst()); assert not has_stream(client._gateways.streams)", name, first)
     assert client.get(name).value == b"160"
-
-
-def test_loops_end_quietly_with_an_open_shared_stream(client, name):
-    program = """
-shared, sys.stderr = evenkeel.aio.Client(timeout=60), sys.stdout
-
-# On a busy machine, grpcio may still end a cancelled operation after its loop has closed.
-__import__("logging").getLogger("asyncio").addFilter(lambda record: "PollerCompletionQueue" not in record.getMessage())
-
-async def main(is_first):
-    await asyncio.gather(*(shared.increment(name) for _ in range(50)))
-    assert has_stream(shared._gateways.streams() if is_first else shared._gateways.blocking.streams)
-
-for number in range(3):
-    asyncio.run(main(number == 0))
-asyncio.run(shared.close())
-__import__("gc").collect()
-# Python warns of every fork in a process with threads.
-__import__("warnings").filterwarnings("ignore", "This process .* is multi-threaded")
-in_child(lambda: client.increment(name))
-"""
-    assert run(program, name) == "" and client.get(name).value == b"151"
-
-
-def test_loops_that_are_closed_by_hand_leave_nothing_behind(client, name):
-    program = """
-shared = evenkeel.aio.Client(timeout=60)
-
-def call_in_new_loops(count):
-    for _ in range(count):
-        loop = asyncio.new_event_loop()
-        loop.run_until_complete(shared.increment(name))
-        loop.run_until_complete(shared.page(name))
-        tasks = asyncio.all_tasks(loop)
-        loop.close()
-    return len(tasks), len(os.listdir("/dev/fd"))
-
-_, before = call_in_new_loops(3)
-tasks, after = call_in_new_loops(50)
-assert tasks == 0 and after < before + 10, (tasks, before, after)
-"""
-    run(program, name)
-    assert client.get(name).value == b"53"
 
 
 def test_processes_from_one_snapshot_cannot_both_lead(client, name):
