@@ -128,11 +128,11 @@ func (w *lane) abandon(r *streamedRequest, now time.Duration) {
 	}
 }
 
-// needsStream reports whether there is work for a stream, and the current one should not do it.
+// needsStream reports whether the current stream is outdated, or there is work that it cannot do.
 func (w *lane) needsStream(now time.Duration) bool {
 	s := w.current
 	if s != nil && !w.isSilent(s) {
-		return s.wasUsed && (now >= s.replaceAt || s.home != w.home())
+		return now >= s.replaceAt || s.home != w.home()
 	}
 	isStuck := func(s *requestStream) bool { return len(s.waiting) > 0 && w.isSilent(s) }
 	return w.queue.requests.Len() > 0 || w.needsCheck() || slices.ContainsFunc(w.streams, isStuck)
@@ -219,7 +219,8 @@ func (w *lane) ended(s *requestStream, f *failure, now time.Duration) {
 	if !slices.Contains(w.streams, s) {
 		return
 	}
-	wasWanted := s == w.current || !s.isOpen
+	// A proxy ends streams that are idle, which says nothing against their gateway.
+	wasWanted := !w.isIdle() && (s == w.current || !s.isOpen)
 	// A gateway that ends a stream has first answered all that it has started, unless the client has read nothing.
 	w.queue.takeBack(s, !f.fromEvenkeel || f.reason == "ANSWERS_UNTAKEN")
 	w.closeAll(func(other *requestStream) bool { return other == s })
@@ -287,7 +288,7 @@ func (w *lane) tick(now time.Duration) bool {
 			w.losses += min(len(s.waiting), 1)
 			return true
 		}
-		return len(s.waiting) == 0 && w.isSpent(s, now)
+		return len(s.waiting) == 0 && w.isSpent(s)
 	})
 	if s := w.current; s != nil && !w.isSilent(s) {
 		w.failures = 0
@@ -298,23 +299,26 @@ func (w *lane) tick(now time.Duration) bool {
 		}
 	}
 	w.openIfDue(now)
-	if len(w.streams) > 0 || w.queue.requests.Len() > 0 || w.singles > 0 || w.pause > 0 {
+	if !w.isIdle() {
 		return true
 	}
 	w.passed = noIndex
 	return false
 }
 
+// isIdle reports whether the lane waits for nothing. Its current stream stays open, so the next request leaves at once.
+func (w *lane) isIdle() bool {
+	isBusy := func(s *requestStream) bool { return s != w.current || s.owes() }
+	return w.queue.requests.Len() == 0 && w.singles == 0 && w.pause == 0 && !slices.ContainsFunc(w.streams, isBusy)
+}
+
 // isSpent reports whether a stream without requests is of no further use.
-func (w *lane) isSpent(s *requestStream, now time.Duration) bool {
-	switch {
-	case s.owes():
+func (w *lane) isSpent(s *requestStream) bool {
+	if s.owes() {
 		// The oldest has the connection on which single calls wait, so it stays until it is overtaken.
 		return s.silence >= w.silenceBound()+uselessSilenceMax && (s != w.streams[0] || w.singles == 0)
-	case s == w.current:
-		return !s.wasUsed && (now >= s.replaceAt || s.home != w.home()) && w.queue.requests.Len() == 0
 	}
-	return true
+	return s != w.current
 }
 
 // whyUnanswered returns the failure of a request whose caller has given up.

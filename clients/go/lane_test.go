@@ -254,19 +254,27 @@ func TestAQueueOutlastsStreamsThatFailAndKeepsItsOrder(t *testing.T) {
 	}
 }
 
-func TestAStreamThatWasUsedGetsASuccessorAndOneThatWasNotIsClosed(t *testing.T) {
+func TestAnIdleStreamNeedsNoTicksAndTakesTheNextRequestWhileItsSuccessorOpens(t *testing.T) {
 	c, s := openedScene(t)
-	c.now = s.replaceAt
+	if c.tick(c.now) {
+		t.Error("an idle lane wants ticks")
+	}
+	c.now += time.Hour
 	c.get(time.Minute, 10)
 	c.expectOpened(0, 0)
 	c.expectTags(s, 2)
 	c.accept(1)
 	c.answer(s, 2)
-	c.pass(2*reviewIntervalMin + laneTick)
-	c.expectOpened(0, 0)
-	if c.tick(c.now) {
+	if c.tick(c.now) || !slices.Equal(c.streams, c.opened[1:]) {
 		t.Errorf("%d streams are left", len(c.streams))
 	}
+}
+
+func TestTheEndOfAnIdleStreamIsNoReasonToLeaveItsGateway(t *testing.T) {
+	c, s := openedScene(t)
+	c.ended(s, &failure{code: codes.Unavailable}, c.now)
+	c.get(time.Minute, 10)
+	c.expectOpened(0, 0)
 }
 
 func TestTheStreamChecksTheGatewayForSingleCalls(t *testing.T) {

@@ -41,7 +41,6 @@ type requestStream struct {
 	// home is where the lane belonged when it opened.
 	home      int32
 	replaceAt time.Duration
-	wasUsed   bool
 
 	// waiting has the requests that were sent and whose callers still wait, by tag.
 	waiting map[uint64]*streamedRequest
@@ -197,7 +196,6 @@ func (s *requestStream) take(q *requestQueue, now time.Duration) (requests []*v3
 
 func (s *requestStream) send(r *streamedRequest, isAlone bool, now time.Duration) *v3.StreamedRequest {
 	s.noteAsked(now)
-	s.wasUsed = true
 	s.lastTag++
 	s.waiting[s.lastTag] = r
 	r.stream = s

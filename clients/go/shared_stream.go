@@ -178,6 +178,7 @@ func (c *cluster) startTicks(w *lane) {
 }
 
 func (c *cluster) open(w *lane, index int32, onNewConnection bool) *requestStream {
+	c.startTicks(w)
 	s := newRequestStream(index, c.credentials.current(), uptime())
 	ctx, cancel := context.WithCancel(outgoing(c.ctx, s.identity, "evenkeel-progress", "true"))
 	s.cancel = cancel

@@ -238,14 +238,20 @@ def test_only_stale_gets_leave_the_queue_at_an_isolated_gateway(scene):
     assert [(request.is_done, request.outcome) for request in before + after] == [(False, None), (True, None)] * 2
 
 
-def test_a_stream_that_was_used_gets_a_successor_and_one_that_was_not_is_closed(scene, stream):
-    scene.now = stream.replace_at
+def test_an_idle_stream_needs_no_ticks_and_takes_the_next_request_while_its_successor_opens(scene, stream):
+    assert not scene.lane.tick(scene.now)
+    scene.now += 3600
     scene.get()
     assert scene.gateways == [0, 0] and scene.tags(stream) == [2]
     scene.accept(1)
     scene.answer(stream, 2)
-    scene.wait(20_000 + TICK_MS)
-    assert scene.gateways == [0, 0] and not scene.lane.tick(scene.now)
+    assert not scene.lane.tick(scene.now) and scene.lane.streams == scene.opened[1:]
+
+
+def test_the_end_of_an_idle_stream_is_no_reason_to_leave_its_gateway(scene, stream):
+    scene.lane.ended(stream, DISCONNECTED, scene.now)
+    scene.get()
+    assert scene.gateways == [0, 0]
 
 
 def test_new_credentials_get_a_new_stream(scene, stream):

@@ -14,11 +14,12 @@ INIT_GEVENT = GEVENT + "import grpc.experimental.gevent; grpc.experimental.geven
 EVENTLET = "import eventlet; eventlet.monkey_patch()\n"
 
 
-# A fork without hooks has to wait until the stream has closed by age.
-BRIEF_STREAMS = """
-evenkeel._lane.review_interval = lambda: 0.5
-
+# A fork without hooks is safe only while no stream is open.
+FORK_WITHOUT_STREAM = """
 def fork_once_the_stream_has_closed():
+    # As a proxy ends an idle stream.
+    for carrier in list(client._gateways.streams._carriers.values()):
+        carrier.call.cancel()
     # The stream's threads in grpcio outlive the client's own, and a child hangs if one is at work during the fork.
     while threading.active_count() > 1:
         time.sleep(0.02)
@@ -34,7 +35,7 @@ for _ in range(2):
     in_child(lambda: client.increment(name), {fork})
 client.increment(name)
 """
-    assert run(BRIEF_STREAMS + program, name) == "" and client.get(name).value == b"4"
+    assert run(FORK_WITHOUT_STREAM + program, name) == "" and client.get(name).value == b"4"
 
 
 @pytest.fixture(params=[None, "true"])
@@ -392,7 +393,7 @@ for _ in range(2):
     work()
     in_child(work, {fork})
 """
-    assert run(BRIEF_STREAMS + BUSY + program, name, first) == "" and client.get(name).value == b"640"
+    assert run(FORK_WITHOUT_STREAM + BUSY + program, name, first) == "" and client.get(name).value == b"640"
 
 
 def test_forks_among_streamed_writes_lose_and_repeat_none(client, name, fork_support):

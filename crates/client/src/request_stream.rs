@@ -174,7 +174,6 @@ pub(crate) struct RequestStream {
     /// Where the lane belonged when it opened.
     pub(crate) home: usize,
     pub(crate) replace_at: Instant,
-    pub(crate) was_used: bool,
     /// For how long it has owed a message. It grows by ticks, so a stall of this process does not count.
     pub(crate) silence: Duration,
     /// Its silence when another stream had a message although this one was silent.
@@ -204,7 +203,6 @@ impl RequestStream {
             is_open: false,
             home: gateway,
             replace_at: now,
-            was_used: false,
             silence: Duration::ZERO,
             overtaken_at: None,
             waiting: BTreeMap::new(),
@@ -281,7 +279,6 @@ impl RequestStream {
 
     fn send(&mut self, tag: u64, mut request: Request, is_alone: bool, now: Instant) -> StreamedRequest {
         self.note_asked(now);
-        self.was_used = true;
         request.sent_at = self.clock(now);
         request.sends += 1;
         // The gateway should give up first, since only it can tell that nothing was written.

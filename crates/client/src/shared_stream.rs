@@ -109,8 +109,8 @@ impl SharedLane {
     }
 
     /// As [`Lane::replace`].
-    pub(crate) fn replace(&self, stream: StreamId) {
-        self.state.lock().replace(stream, Instant::now());
+    pub(crate) fn replace(self: &Arc<Self>, stream: StreamId) {
+        self.lock_and_tick().replace(stream, Instant::now());
     }
 
     /// Watches for silence on behalf of a single call, until the result is dropped.

@@ -153,6 +153,10 @@ class _SharedStreams(SharedStreams[_Connection]):
         carrier.stream.wake = partial(woken.put, None)
         return _try_to_spawn(self._carry, carrier, woken)
 
+    def _schedule_stop(self) -> None:
+        for stream in self._carriers.copy():
+            stream.wake()
+
     def _carry(self, carrier: Carrier[_Connection], woken: queue.SimpleQueue[None]) -> None:
         def receive(message: bytes) -> bool:
             self._received(carrier, message)
@@ -192,6 +196,8 @@ class _SharedStreams(SharedStreams[_Connection]):
 
     def _messages(self, carrier: Carrier[_Connection], woken: queue.SimpleQueue[None]) -> Iterator[bytes]:
         while True:
+            if self._is_stopped:
+                self.stop()
             message = self._take(carrier)
             if carrier.stream.is_closed:
                 return

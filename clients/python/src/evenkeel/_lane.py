@@ -160,7 +160,8 @@ class Lane:
         """Takes the end of a stream by its gateway or by the network."""
         if stream.is_closed:
             return
-        was_wanted = stream is self.current or not stream.is_open
+        # A proxy ends streams that are idle, which says nothing against their gateway.
+        was_wanted = not self._is_idle() and (stream is self.current or not stream.is_open)
         self._close(stream)
         # The refusal of earlier credentials says nothing about those of the calls that wait now.
         is_refusal = not stream.is_open and stream.identity == self.identity
@@ -221,7 +222,7 @@ class Lane:
                 self.queue.take_back(stream)
                 self._effects.declare_silent(stream)
                 self._close(stream)
-            elif not stream.waiting and self._is_spent(stream, now):
+            elif not stream.waiting and self._is_spent(stream):
                 self._close(stream)
         if self.current and not self._is_silent(self.current):
             self._failures = 0
@@ -229,7 +230,7 @@ class Lane:
             if not self.current.owes and (self._needs_check() or any(map(self._awaits_proof, self.streams))):
                 self.current.ask(CHECK_TAG, now)
         self._open_if_due(now)
-        if self.streams or self.queue.requests or self._singles or self._pause_ms:
+        if not self._is_idle():
             return True
         self._passed = None
         return False
@@ -250,26 +251,27 @@ class Lane:
         """Whether the last stream was refused by a gateway that serves only stale reads, as single calls."""
         return not self.current and self._last is not None and self._last[0].reason == "NO_LEADER"
 
-    def _is_outdated(self, stream: RequestStream, now: float) -> bool:
-        return now >= stream.replace_at or stream.home != self._home()
+    def _is_idle(self) -> bool:
+        """Whether it waits for nothing. Its current stream stays open, so the next request leaves at once."""
+        if self.queue.requests or self._singles or self._pause_ms:
+            return False
+        return all(stream is self.current and not stream.owes for stream in self.streams)
 
-    def _is_spent(self, stream: RequestStream, now: float) -> bool:
+    def _is_spent(self, stream: RequestStream) -> bool:
         """Whether a stream without requests is of no further use."""
         if stream.owes:
             # The oldest has the connection on which single calls wait, so it stays until it is overtaken.
             is_awaited = self._singles > 0 and stream is self.streams[0]
             return not is_awaited and stream.silence_ms >= self._silence_bound_ms() + _USELESS_SILENCE_MS_MAX
-        if stream is self.current:
-            return not stream.was_used and self._is_outdated(stream, now) and not self.queue.requests
-        return True
+        return stream is not self.current
 
     def _needs_check(self) -> bool:
         return self._singles > 0 and self._unheard_ms >= _CHECK_AFTER_MS + self._round_trip_ms
 
     def _needs_stream(self, now: float) -> bool:
-        """Whether there is work for a stream, and the current one should not do it."""
+        """Whether the current stream is outdated, or there is work that it cannot do."""
         if self.current and not self._is_silent(self.current):
-            return self.current.was_used and self._is_outdated(self.current, now)
+            return now >= self.current.replace_at or self.current.home != self._home()
         if self.queue.requests or self._needs_check():
             return True
         return any(stream.waiting and self._is_silent(stream) for stream in self.streams)

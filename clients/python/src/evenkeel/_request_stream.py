@@ -121,7 +121,6 @@ class RequestStream:
         # Where the lane belonged when it opened.
         self.home = gateway
         self.replace_at = math.inf
-        self.was_used = False
 
         # The requests that were sent and whose callers still wait, by tag and in that order.
         self.waiting: dict[int, Request] = {}
@@ -213,7 +212,6 @@ class RequestStream:
 
     def _send(self, request: Request, message: v3.StreamedRequests, now: float, *, is_alone: bool) -> None:
         self._note_asked(now)
-        self.was_used = True
         self._last_tag += 1
         self.waiting[self._last_tag] = request
         request.stream = self

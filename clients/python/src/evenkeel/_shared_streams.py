@@ -51,6 +51,10 @@ class SharedStreams[C: Connection](ABC):
     def _start(self, carrier: Carrier[C]) -> bool:
         """Sets the stream's `wake`, and runs its call in the background. Returns `False` if this process cannot."""
 
+    @abstractmethod
+    def _schedule_stop(self) -> None:
+        """Has `stop` called in the background, since an idle stream has no ticks. It takes no lock."""
+
     def _start_ticks(self) -> bool:
         return bool(self.connections.start(self._tick()))
 
@@ -116,7 +120,9 @@ class SharedStreams[C: Connection](ABC):
     def stop_soon(self) -> None:
         """For the finalizer of a client that nobody has closed, which may run in any thread and take no lock."""
         self._is_stopped = True
-        if not self._is_ticking:
+        if self._carriers and self.connections.is_active:
+            self._schedule_stop()
+        elif not self._is_ticking:
             # They refer to this object, which would keep the connections until the next garbage collection.
             self._lanes = {}
 
@@ -180,7 +186,7 @@ class SharedStreams[C: Connection](ABC):
 
     def _replace(self, lane: Lane, stream: RequestStream) -> None:
         with self._lock:
-            if not stream.is_closed:
+            if not stream.is_closed and self._keep_ticking():
                 lane.replace(stream, now())
 
     def _keep_ticking(self) -> bool:
@@ -198,12 +204,13 @@ class SharedStreams[C: Connection](ABC):
                 self.stop()
                 return
             with self._lock:
-                needs = [lane.tick(now()) for lane in self._lanes.values()]
-                is_ticking = self._is_ticking = any(needs)
-            self._after_tick()
+                is_ticking = self._is_ticking = self._tick_once()
+            self._cancel_closed()
 
-    def _after_tick(self) -> None:
-        self._cancel_closed()
+    def _tick_once(self) -> bool:
+        """Returns whether further ticks are needed."""
+        needs = [lane.tick(now()) for lane in self._lanes.values()]
+        return any(needs)
 
     def _cancel_closed(self) -> None:
         with self._lock:

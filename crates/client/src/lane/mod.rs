@@ -216,10 +216,10 @@ impl<E: Effects> Lane<E> {
         now >= stream.replace_at || stream.home != self.effects.home()
     }
 
-    /// Whether there is work for a stream, and the current one should not do it.
+    /// Whether the current stream is outdated, or there is work that it cannot do.
     fn needs_stream(&self, now: Instant) -> bool {
         if let Some(stream) = self.serving() {
-            return stream.was_used && self.is_outdated(stream, now);
+            return self.is_outdated(stream, now);
         }
         let is_stuck = |stream: &RequestStream| stream.in_flight() > 0 && self.is_silent(stream);
         !self.queue.is_empty() || self.needs_check() || self.streams.iter().any(is_stuck)
@@ -288,7 +288,8 @@ impl<E: Effects> Lane<E> {
     pub(crate) fn ended(&mut self, id: StreamId, failure: &StreamFailure, now: Instant) {
         let Some(index) = self.index_of(id) else { return };
         let stream = &self.streams[index];
-        let was_wanted = self.current == Some(id) || !stream.is_open;
+        // A proxy ends streams that are idle, which says nothing against their gateway.
+        let was_wanted = !self.is_idle() && (self.current == Some(id) || !stream.is_open);
         // The refusal of earlier credentials says nothing about those of the calls that wait now.
         let is_refusal = !stream.is_open && stream.identity == self.effects.identity();
         self.has_met_isolation |= is_refusal && is_isolation(&failure.status);
@@ -365,7 +366,7 @@ impl<E: Effects> Lane<E> {
             self.effects.declare_silent(stream);
             self.losses = self.losses.saturating_add(u32::from(stream.in_flight() > 0));
         }
-        self.close_all(|lane, stream| is_given_up(stream) || lane.is_spent(stream, now));
+        self.close_all(|lane, stream| is_given_up(stream) || lane.is_spent(stream));
         if let Some(index) = self.serving().and_then(|stream| self.index_of(stream.id)) {
             self.failures = 0;
             // A message on this stream shows that the others are silent by themselves.
@@ -377,16 +378,24 @@ impl<E: Effects> Lane<E> {
             }
         }
         self.open_if_due(now);
-        let is_idle =
-            self.streams.is_empty() && self.queue.is_empty() && self.singles == 0 && self.pause.is_zero();
+        let is_idle = self.is_idle();
         if is_idle {
             self.passed = None;
         }
         !is_idle
     }
 
+    /// Whether the lane waits for nothing. Its current stream stays open, so the next request leaves at once.
+    fn is_idle(&self) -> bool {
+        let is_busy = |stream: &RequestStream| self.current != Some(stream.id) || stream.owes();
+        self.queue.is_empty()
+            && self.singles == 0
+            && self.pause.is_zero()
+            && !self.streams.iter().any(is_busy)
+    }
+
     /// Whether a stream is of no further use.
-    fn is_spent(&self, stream: &RequestStream, now: Instant) -> bool {
+    fn is_spent(&self, stream: &RequestStream) -> bool {
         if stream.in_flight() > 0 {
             return false;
         }
@@ -396,7 +405,6 @@ impl<E: Effects> Lane<E> {
             return !is_witness && stream.silence >= self.silence_bound() + USELESS_SILENCE_MAX;
         }
         self.current != Some(stream.id)
-            || !stream.was_used && self.is_outdated(stream, now) && self.queue.is_empty()
     }
 }
 

@@ -271,17 +271,25 @@ fn only_a_gateways_own_end_rules_out_its_unanswered_requests() {
 }
 
 #[test]
-fn a_stream_that_was_used_gets_a_successor_and_one_that_was_not_is_closed() {
+fn an_idle_stream_needs_no_ticks_and_takes_the_next_request_while_its_successor_opens() {
     let mut scene = Scene::opened();
-    scene.now = scene.lane.streams[0].replace_at;
+    assert!(!scene.lane.tick(scene.now));
+    scene.now += Duration::from_hours(1);
     let tag = scene.get();
     assert_eq!(scene.lane.effects.opened, [0, 0]);
     assert_eq!(scene.tags(1), [tag]);
     scene.accept(2);
     scene.answer(1, &[tag]);
-    scene.pass(Duration::from_secs(20) + TICK);
-    assert_eq!(scene.lane.effects.opened, [0, 0]);
     assert!(!scene.lane.tick(scene.now));
+    assert_eq!((scene.lane.streams.len(), scene.lane.current), (1, Some(2)));
+}
+
+#[test]
+fn the_end_of_an_idle_stream_is_no_reason_to_leave_its_gateway() {
+    let mut scene = Scene::opened();
+    scene.end(1, Status::unavailable("reset"));
+    scene.get();
+    assert_eq!(scene.lane.effects.opened, [0, 0]);
 }
 
 #[test]

@@ -168,9 +168,14 @@ class _SharedStreams(SharedStreams[_Connection]):
         super().stop()
         self._backlog.admit_all()
 
-    def _after_tick(self) -> None:
-        super()._after_tick()
+    def _schedule_stop(self) -> None:
+        # Its loop may be closed.
+        with suppress(RuntimeError):
+            self.connections.loop.call_soon_threadsafe(self.stop)
+
+    def _tick_once(self) -> bool:
         self._admit()
+        return super()._tick_once() or self.is_backlogged()
 
     def _admit(self) -> None:
         if lane := self._lanes.get(_USUAL_LANE):

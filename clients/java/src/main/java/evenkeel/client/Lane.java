@@ -188,7 +188,8 @@ final class Lane {
     if (!streams.contains(stream)) {
       return List.of();
     }
-    boolean wasWanted = stream.equals(current) || !stream.isOpen;
+    // A proxy ends streams that are idle, which says nothing against their gateway.
+    boolean wasWanted = !isIdle() && (stream.equals(current) || !stream.isOpen);
     // A gateway that ends a stream has first answered all that it has started, unless the client
     // has read nothing. grpc-java passes on its status only after all of its messages.
     stream.giveBack(queue, !failure.isFromEvenkeel() || failure.reason().equals("ANSWERS_UNTAKEN"));
@@ -247,7 +248,7 @@ final class Lane {
         losses += stream.hasRequests() ? 1 : 0;
       }
     }
-    closeAll(stream -> isLost(stream) || (!stream.hasRequests() && isSpent(stream, now)));
+    closeAll(stream -> isLost(stream) || (!stream.hasRequests() && isSpent(stream)));
     RequestStream stream = current;
     if (stream != null && !isSilent(stream)) {
       failures = 0;
@@ -258,7 +259,7 @@ final class Lane {
       }
     }
     openIfDue(now);
-    boolean isIdle = streams.isEmpty() && queue.isEmpty() && singleCalls == 0 && pause == 0;
+    boolean isIdle = isIdle();
     if (isIdle) {
       passed = NOWHERE;
     }
@@ -312,28 +313,36 @@ final class Lane {
     return now >= stream.replaceAt || stream.home != home();
   }
 
+  /**
+   * Whether the lane waits for nothing. Its current stream stays open, so the next request leaves
+   * at once.
+   */
+  private boolean isIdle() {
+    return queue.isEmpty()
+        && singleCalls == 0
+        && pause == 0
+        && streams.stream().allMatch(stream -> stream.equals(current) && !stream.owes());
+  }
+
   /** Whether a stream without requests is of no further use. */
-  private boolean isSpent(RequestStream stream, long now) {
+  private boolean isSpent(RequestStream stream) {
     if (stream.owes()) {
       // The oldest has the connection on which single calls wait, so it stays until it is
       // overtaken.
       boolean isWitness = singleCalls > 0 && stream.equals(streams.getFirst());
       return !isWitness && stream.silence >= silenceBound() + USELESS_SILENCE_MILLIS_MAX;
     }
-    if (stream.equals(current)) {
-      return !stream.wasUsed && isOutdated(stream, now) && queue.isEmpty();
-    }
-    return true;
+    return !stream.equals(current);
   }
 
   private boolean needsCheck() {
     return singleCalls > 0 && unheard >= CHECK_AFTER_MILLIS + roundTrip;
   }
 
-  /** Whether there is work for a stream, and the current one should not do it. */
+  /** Whether the current stream is outdated, or there is work that it cannot do. */
   private boolean needsStream(long now) {
     if (current != null && !isSilent(current)) {
-      return current.wasUsed && isOutdated(current, now);
+      return isOutdated(current, now);
     }
     return !queue.isEmpty()
         || needsCheck()

@@ -43,7 +43,6 @@ final class RequestStream {
   int home;
 
   long replaceAt;
-  boolean wasUsed;
 
   /**
    * For how long it has owed a message. It grows by ticks, so a stall of the JVM does not count.
@@ -182,7 +181,6 @@ final class RequestStream {
 
   private StreamedRequest send(Request request, boolean isAlone, long now) {
     noteAsked(now);
-    wasUsed = true;
     request.stream = this;
     request.tag = ++lastTag;
     request.sentAt = now;

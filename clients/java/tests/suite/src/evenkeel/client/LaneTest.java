@@ -253,17 +253,26 @@ class LaneTest implements Lane.Effects {
   }
 
   @Test
-  void aStreamThatWasUsedGetsASuccessorAndOneThatWasNotIsClosed() {
+  void anIdleStreamNeedsNoTicksAndTakesTheNextRequestWhileItsSuccessorOpens() {
     RequestStream stream = served();
-    now = stream.replaceAt;
+    assertFalse(lane.tick(now));
+    now += 60 * MINUTE;
     get(MINUTE);
     assertOpenedAt(0, 0);
     assertTags(stream, 2);
     accept(1);
     answer(stream, 2);
-    pass(20_000 + TICK_MILLIS);
-    assertOpenedAt(0, 0);
     assertFalse(lane.tick(now));
+    get(MINUTE);
+    assertOpenedAt(0, 0);
+    assertTags(opened.get(1), 1);
+  }
+
+  @Test
+  void theEndOfAnIdleStreamIsNoReasonToLeaveItsGateway() {
+    lane.ended(served(), Failure.broken("reset"), now);
+    get(MINUTE);
+    assertOpenedAt(0, 0);
   }
 
   @Test
