@@ -5,7 +5,7 @@ use std::time::Duration;
 /// Sizes of the state database. The defaults suit several brokers on one small machine.
 #[derive(Clone, Debug)]
 pub struct StoreOptions {
-    /// Cache of blocks read from tables.
+    /// For the blocks of tables, and for the rows that clients have read.
     pub cache_bytes: u64,
     /// Memory for the latest writes, before they become a table; up to four times that while writing tables
     /// lags, and more if the disk has no space for them, or for compacting them.
@@ -25,6 +25,16 @@ pub struct StoreOptions {
     pub exporters: Vec<String>,
     /// Memory for the versions of records, over all partitions.
     pub version_cache_bytes_max: usize,
+}
+
+impl StoreOptions {
+    pub(crate) fn row_cache_bytes(&self) -> u64 {
+        self.cache_bytes / 4
+    }
+
+    pub(crate) fn block_cache_bytes(&self) -> u64 {
+        self.cache_bytes - self.row_cache_bytes()
+    }
 }
 
 impl Default for StoreOptions {

@@ -158,7 +158,7 @@ pub struct DataOptions {
     pub segment_bytes_max: u64,
     /// Memory for log entries that followers may still need.
     pub log_cache_bytes_max: u64,
-    /// Memory for blocks of the state database; 0 to derive it from the memory limit.
+    /// Memory for cached blocks and records of the state database; 0 to derive it from the memory limit.
     pub state_cache_bytes_max: u64,
     /// Changes kept per partition for watchers that resume.
     pub changes_retained_max: u64,
@@ -414,7 +414,7 @@ impl Settings for Options {
         ("data.log_cache_bytes_max", "Maximum memory for recent log entries of all partitions, in bytes"),
         (
             "data.state_cache_bytes_max",
-            "Maximum memory for blocks of the state database, in bytes; 0: 1/32 of the memory, from 64 MiB to 1 GiB",
+            "Maximum memory for cached blocks and records of the state database, in bytes; 0: 1/32 of the memory, from 64 MiB to 1 GiB",
         ),
         (
             "data.changes_retained_max",

@@ -67,7 +67,11 @@ pub struct Backlog {
 /// Every method may block, and may be called from several threads at once.
 pub(crate) trait StateDatabase: Send + Sync + 'static {
     fn get(&self, key: &[u8]) -> io::Result<Option<UserValue>>;
-    /// Whether [`get`](Self::get) returns at once, from recent commits.
+    /// Like [`get`](Self::get), for a row that is likely to be read again before it is written.
+    fn get_and_cache(&self, key: &[u8]) -> io::Result<Option<UserValue>> {
+        self.get(key)
+    }
+    /// Whether [`get`](Self::get) returns at once, from recent commits or reads.
     fn is_cached(&self, _key: &[u8]) -> bool {
         false
     }

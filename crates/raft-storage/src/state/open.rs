@@ -101,7 +101,8 @@ impl StateStore {
         if let Some(found) = check_format(&*database).map_err(damaged)? {
             return Err(OpenStoreError::NewerFormat { path, found });
         }
-        let database = WriteBehind::start(database, offload, failure.clone()).map_err(damaged)?;
+        let database = WriteBehind::start(database, offload, options.row_cache_bytes(), failure.clone())
+            .map_err(damaged)?;
         let found = FoundPartitions::scan(&database).map_err(damaged)?;
         Self::new(database, found, offload, options, failure).map_err(damaged)
     }

@@ -120,7 +120,7 @@ impl PartitionReader {
         self.store.offload.run(move || read(&reader)).await
     }
 
-    /// Whether the state of this key is in memory because it was written recently.
+    /// Whether the state of this key is in memory because it was written or read recently.
     pub fn is_cached(&self, key: &[u8]) -> bool {
         renewals::is_cached(&*self.store.database, self.live_scope(), key, self.expiring() > 0)
     }
@@ -132,7 +132,7 @@ impl PartitionReader {
 
     /// Like [`Self::get`], but also returns the token if the record is a key lock.
     pub fn find(&self, key: &[u8]) -> io::Result<Found> {
-        let get = |row: &[u8]| self.store.database.get(row);
+        let get = |row: &[u8]| self.store.database.get_and_cache(row);
         // A record that is replaced between the two reads may show less of its TTL than it had left.
         let stored = self.on_live_generation(|scope| {
             get(&scope.key(Kind::Record, key))?

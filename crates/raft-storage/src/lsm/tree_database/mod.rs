@@ -96,8 +96,12 @@ impl TreeDatabase {
         sizes: Sizes,
     ) -> io::Result<Self> {
         let throttle = Throttle::new(free_bytes, options.free_bytes_min);
-        let tree =
-            Arc::new(StateTree::open(directory, options.cache_bytes, sizes.file_bytes, throttle.clone())?);
+        let tree = Arc::new(StateTree::open(
+            directory,
+            options.block_cache_bytes(),
+            sizes.file_bytes,
+            throttle.clone(),
+        )?);
         let memtables = Arc::new(Memtables::new(tree.clone(), options.memtable_bytes));
         let files = Arc::new(UnfinishedFiles::new(tree.clone()));
         let failure = Arc::new(FailureReporter::of(directory));

@@ -8,7 +8,7 @@
 //!
 //! ```text
 //! commit ─► active ─► flushing ─► database
-//!    get ◄─ active ◄─ flushing ◄─ recently flushed ◄─ database
+//!    get ◄─ active ◄─ flushing ◄─ recently flushed ◄─ recently read ◄─ database
 //! ```
 //!
 //! # Order
@@ -35,6 +35,7 @@
 
 mod overlay;
 mod pending;
+mod read_cache;
 #[cfg(test)]
 mod tests;
 
@@ -50,6 +51,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use self::overlay::OverlaidView;
 use self::pending::{FLUSH_BYTES, Map, Pending, joined};
+use self::read_cache::ReadCache;
 use crate::lsm::database::{Rows, StateDatabase, StateView, UserKey, UserValue};
 use crate::lsm::failure::FailureReporter;
 use crate::metric_definitions::{STATE_FLUSH_SECONDS, STATE_UNSAVED_BYTES};
@@ -206,6 +208,7 @@ pub(crate) struct WriteBehind {
     shared: Arc<Shared>,
     /// `None` in a simulation, where a commit that exceeds the limit flushes by itself.
     flusher: Option<JoinHandle<()>>,
+    read_cache_bytes: u64,
 }
 
 impl WriteBehind {
@@ -213,11 +216,12 @@ impl WriteBehind {
     pub(crate) fn start(
         inner: Arc<dyn StateDatabase>,
         offload: Offload,
+        read_cache_bytes: u64,
         failure: Arc<FailureReporter>,
     ) -> io::Result<Self> {
         let shared = Arc::new(Shared {
             inner,
-            pending: Mutex::default(),
+            pending: Mutex::new(Pending::new(ReadCache::new(read_cache_bytes))),
             flush: Mutex::default(),
             work: Condvar::new(),
             has_capacity: Condvar::new(),
@@ -231,7 +235,7 @@ impl WriteBehind {
             }
             Offload::InPlace => None,
         };
-        Ok(Self { shared, flusher })
+        Ok(Self { shared, flusher, read_cache_bytes })
     }
 
     fn wait_while(&self, is_full: fn(&Pending) -> bool) -> io::Result<MutexGuard<'_, Pending>> {
@@ -275,15 +279,21 @@ impl Drop for WriteBehind {
 impl StateDatabase for WriteBehind {
     fn get(&self, key: &[u8]) -> io::Result<Option<UserValue>> {
         let held = self.shared.pending.lock().get(key);
-        match held {
-            Some(value) => Ok(value),
-            // Whatever has left memory meanwhile is in the database.
-            None => self.shared.inner.get(key),
-        }
+        // Whatever has left memory meanwhile is in the database.
+        held.or_else(|_| self.shared.inner.get(key))
+    }
+
+    fn get_and_cache(&self, key: &[u8]) -> io::Result<Option<UserValue>> {
+        let held = self.shared.pending.lock().get(key);
+        held.or_else(|miss| {
+            let value = self.shared.inner.get(key)?;
+            self.shared.pending.lock().cache(&miss, key, value.as_deref());
+            Ok(value)
+        })
     }
 
     fn is_cached(&self, key: &[u8]) -> bool {
-        self.shared.pending.lock().get(key).is_some()
+        self.shared.pending.lock().get(key).is_ok()
     }
 
     fn has_memory(&self) -> bool {
@@ -346,6 +356,9 @@ impl StateDatabase for WriteBehind {
 
     fn drop_tables(&self, keys: Range<UserKey>, stop: &AtomicBool) {
         self.shared.inner.drop_tables(keys, stop);
+        let empty = ReadCache::new(self.read_cache_bytes);
+        let outdated = self.shared.pending.lock().replace_cache(empty);
+        drop(outdated);
     }
 
     fn stop_waiting(&self) {

@@ -5,6 +5,7 @@ use std::io;
 use std::sync::{Arc, Weak};
 
 use super::overlay::Above;
+use super::read_cache::ReadCache;
 use crate::lsm::database::{Rows, UserKey, UserValue};
 
 /// Bytes that accumulate before a flush. As much again may accumulate during the flush; then commits wait.
@@ -16,7 +17,6 @@ pub const ROW_BYTES: usize = 96;
 
 pub type Map = HashMap<UserKey, Option<UserValue>, foldhash::fast::RandomState>;
 
-#[derive(Default)]
 pub struct Pending {
     pub active: Map,
     /// Bytes of everything that is to be flushed.
@@ -29,6 +29,10 @@ pub struct Pending {
     /// flushes as long as they are small.
     pub flushed: Option<Arc<Map>>,
     flushed_bytes: usize,
+    /// As the database has them. A commit removes its keys.
+    read: ReadCache,
+    /// Rises whenever the database may have changed without a trace in the maps above.
+    epoch: u64,
     /// What views lay over the database, for as long as one of them exists and nothing else is committed.
     pub above: Weak<Above>,
     /// Set after a failed flush, when nothing can be relied on any more: (kind, text), since `io::Error`
@@ -37,7 +41,28 @@ pub struct Pending {
     pub closing: bool,
 }
 
+/// When a key was missing from memory.
+pub struct Miss {
+    epoch: u64,
+}
+
 impl Pending {
+    pub fn new(read: ReadCache) -> Self {
+        Self {
+            active: Map::default(),
+            active_bytes: 0,
+            frozen: Vec::new(),
+            flushing: Vec::new(),
+            flushed: None,
+            flushed_bytes: 0,
+            read,
+            epoch: 0,
+            above: Weak::new(),
+            failure: None,
+            closing: false,
+        }
+    }
+
     /// Whether commits have to wait. While nothing is being flushed, the limit is higher: the flusher may
     /// take a moment to begin.
     pub fn is_full(&self) -> bool {
@@ -63,6 +88,7 @@ impl Pending {
     pub fn insert(&mut self, rows: Rows) {
         self.above = Weak::new();
         for (key, value) in rows.0 {
+            self.read.remove(&key);
             self.active_bytes += key.len() + bytes_beside_key(&value);
             if let Some(replaced) = self.active.insert(key, value) {
                 self.active_bytes = self.active_bytes.saturating_sub(bytes_beside_key(&replaced));
@@ -70,8 +96,25 @@ impl Pending {
         }
     }
 
-    /// `None` if only the database knows; `Some(None)` for a key that was removed.
-    pub fn get(&self, key: &[u8]) -> Option<Option<UserValue>> {
+    /// The row, or `None` for a key that has none. Fails if only the database knows.
+    pub fn get(&self, key: &[u8]) -> Result<Option<UserValue>, Miss> {
+        self.read.get(key).or_else(|| self.committed(key)).ok_or(Miss { epoch: self.epoch })
+    }
+
+    /// Caches what the database has returned after a miss, unless the key may have been committed since.
+    pub fn cache(&mut self, miss: &Miss, key: &[u8], value: Option<&[u8]>) {
+        if miss.epoch == self.epoch && self.committed(key).is_none() {
+            self.read.insert(key, value);
+        }
+    }
+
+    /// For a change of the database that is no commit. Returns the old cache, to be freed outside the lock.
+    pub fn replace_cache(&mut self, empty: ReadCache) -> ReadCache {
+        self.epoch += 1;
+        std::mem::replace(&mut self.read, empty)
+    }
+
+    fn committed(&self, key: &[u8]) -> Option<Option<UserValue>> {
         let held = self.flushed.iter().chain(&self.flushing).chain(&self.frozen).rev();
         std::iter::once(&self.active).chain(held.map(|map| &**map)).find_map(|map| map.get(key).cloned())
     }
@@ -98,6 +141,7 @@ impl Pending {
     /// Takes out what was flushed before these additional bytes, and returns whether it may stay in memory
     /// next to them.
     pub fn take_flushed(&mut self, more_bytes: usize) -> (Option<Arc<Map>>, bool) {
+        self.epoch += 1;
         let bytes = self.flushed_bytes + more_bytes;
         let may_stay = bytes <= FLUSH_BYTES;
         self.flushed_bytes = if may_stay { bytes } else { more_bytes };

@@ -8,7 +8,7 @@ use crate::lsm::database::UserKey;
 use crate::testing::simulated_state::{SimulatedDatabase, SimulatedState};
 
 fn database(disk: &SimulatedState, offload: Offload) -> WriteBehind {
-    WriteBehind::start(Arc::new(disk.open()), offload, Arc::default()).unwrap()
+    WriteBehind::start(Arc::new(disk.open()), offload, 1 << 20, Arc::default()).unwrap()
 }
 
 fn rows(rows: &[(&str, Option<&str>)]) -> Rows {
@@ -64,6 +64,46 @@ fn recently_flushed_rows_stay_cached_up_to_a_limit() {
     flush("d", FLUSH_BYTES / 2);
     assert!(!database.is_cached(b"a") && !database.is_cached(b"c") && database.is_cached(b"d"));
     assert_eq!(get(&database, "a").as_deref(), Some("vv"), "the database has it");
+}
+
+/// Makes all earlier commits leave memory.
+fn push_out(database: &WriteBehind) {
+    database.persist().unwrap();
+    database.commit(rows(&[("filler", Some(&"v".repeat(FLUSH_BYTES)))]), true).unwrap();
+}
+
+#[test]
+fn rows_that_were_read_stay_cached_until_they_are_written() {
+    let database = database(&SimulatedState::new(), Offload::InPlace);
+    database.commit(rows(&[("a", Some("1")), ("b", Some("1"))]), false).unwrap();
+    push_out(&database);
+    for key in [b"a", b"b", b"c"] {
+        assert!(!database.is_cached(key));
+        database.get_and_cache(key).unwrap();
+        assert!(database.is_cached(key));
+    }
+    assert_eq!(["a", "b", "c"].map(|key| get(&database, key)), [Some("1".into()), Some("1".into()), None]);
+    database.commit(rows(&[("a", Some("2")), ("b", None), ("c", Some("2"))]), false).unwrap();
+    push_out(&database);
+    assert_eq!(["a", "b", "c"].map(|key| get(&database, key)), [Some("2".into()), None, Some("2".into())]);
+
+    database.get_and_cache(b"a").unwrap();
+    database.drop_tables(UserKey::from("a")..UserKey::from("b"), &AtomicBool::new(false));
+    assert!(!database.is_cached(b"a"));
+}
+
+#[test]
+fn a_read_that_a_commit_has_overtaken_is_not_cached() {
+    for has_left_memory in [false, true] {
+        let database = database(&SimulatedState::new(), Offload::InPlace);
+        let miss = database.shared.pending.lock().get(b"a").unwrap_err();
+        database.commit(rows(&[("a", Some("new"))]), false).unwrap();
+        if has_left_memory {
+            push_out(&database);
+        }
+        database.shared.pending.lock().cache(&miss, b"a", Some(b"old"));
+        assert_eq!(get(&database, "a").as_deref(), Some("new"));
+    }
 }
 
 #[test]
@@ -200,7 +240,7 @@ impl StateDatabase for Stalling {
 fn over_stalled_database(disk: &SimulatedState) -> (WriteBehind, Arc<AtomicBool>) {
     let is_stalled = Arc::new(AtomicBool::new(false));
     let behind = Stalling { database: disk.open(), is_stalled: is_stalled.clone() };
-    let database = WriteBehind::start(Arc::new(behind), Offload::Threads, Arc::default()).unwrap();
+    let database = WriteBehind::start(Arc::new(behind), Offload::Threads, 1 << 20, Arc::default()).unwrap();
     database.commit(rows(&[("a", Some("1")), ("b", Some("1")), ("d", Some("1"))]), true).unwrap();
     is_stalled.store(true, Relaxed);
     (database, is_stalled)
@@ -282,7 +322,8 @@ fn drop_does_not_wait_for_a_stalled_database() {
 fn failed_flush_is_reported() {
     let disk = SimulatedState::new();
     let failure = Arc::<FailureReporter>::default();
-    let database = WriteBehind::start(Arc::new(disk.open()), Offload::Threads, failure.clone()).unwrap();
+    let database =
+        WriteBehind::start(Arc::new(disk.open()), Offload::Threads, 1 << 20, failure.clone()).unwrap();
     disk.crash(0);
     database.commit(rows(&[("a", Some("1"))]), false).unwrap();
     assert!(database.persist().is_err());

@@ -101,7 +101,8 @@ fn applied_rows_reach_the_memtable_at_normal_priority() {
     }));
     // The next commit finds the memtable full, and checks the free space.
     commit(&database, 0, 64 << 10);
-    let above = WriteBehind::start(database.clone(), Offload::Threads, database.failure.clone()).unwrap();
+    let above =
+        WriteBehind::start(database.clone(), Offload::Threads, 1 << 20, database.failure.clone()).unwrap();
     above.commit(Rows(vec![([1].into(), None)]), false).unwrap();
     drop(above);
     assert_eq!(of_flusher.get(), Some(&niceness()));
@@ -124,7 +125,8 @@ fn no_table_is_started_without_space() {
 
 /// Memory over a database that writes no tables: the database takes four rows, and memory holds a fifth.
 fn with_a_commit_that_would_wait(database: &Arc<TreeDatabase>) -> WriteBehind {
-    let above = WriteBehind::start(database.clone(), Offload::Threads, database.failure.clone()).unwrap();
+    let above =
+        WriteBehind::start(database.clone(), Offload::Threads, 1 << 20, database.failure.clone()).unwrap();
     for number in 0..5u32 {
         let mut rows = Rows::default();
         rows.insert(number.to_be_bytes(), vec![0; 64 << 10]);
