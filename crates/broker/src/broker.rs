@@ -130,7 +130,12 @@ async fn bind_and_serve(
     };
     crate::disk::revoked_tokens::load(&data, security.token_history());
     // Probes are served while the WAL is replayed.
-    let port = Port { listener, names: validated.names.clone(), security: security.clone(), embedded };
+    let port = Port {
+        listener,
+        names: validated.names.clone(),
+        security: security.clone(),
+        embedded: embedded.clone(),
+    };
     let monitoring = MonitoringPort::serve(
         port,
         data.clone(),
@@ -149,7 +154,12 @@ async fn bind_and_serve(
     let surroundings =
         Surroundings { log, store, data, offload: Offload::Threads, dialer, incoming, split_hook: None };
     let foundation = Foundation { options, validated, security, seeds, map, claim };
-    let served = serve(foundation, surroundings, Some(monitoring), progress, |_| {}, shutdown).await;
+    let started = |observer: Observer| {
+        if let Some(embedded) = embedded {
+            embedded.offer_votes(observer.votes);
+        }
+    };
+    let served = serve(foundation, surroundings, Some(monitoring), progress, started, shutdown).await;
     // This waits for another thread of this process, and fails only if that one panics.
     let _ = tokio::task::spawn_blocking(evenkeel_server::traces::finish).await;
     served

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use evenkeel_protocol::internal::v1 as pb;
-use evenkeel_protocol::{Epoch, NodeId, PartitionId};
+use evenkeel_protocol::{Epoch, NodeId, PartitionId, ReadVotes};
 use evenkeel_raft_storage::type_config::raft::{LogId, StoredMembership};
 use evenkeel_raft_storage::{Command, PartitionReader};
 use openraft::async_runtime::WatchReceiver;
@@ -17,7 +17,11 @@ use crate::status::StatusHub;
 
 /// Cheap handle.
 #[derive(Clone)]
-pub struct Observer(StatusHub);
+pub struct Observer {
+    status: StatusHub,
+    /// For a gateway in the broker's process.
+    pub votes: ReadVotes,
+}
 
 /// The current state of one replica. Log positions are indexes, 0 for none.
 #[derive(Clone)]
@@ -59,29 +63,29 @@ pub struct Observed {
 }
 
 impl Observer {
-    pub(crate) fn new(status: StatusHub) -> Self {
-        Self(status)
+    pub(crate) fn new(status: StatusHub, votes: ReadVotes) -> Self {
+        Self { status, votes }
     }
 
     /// All replicas, by partition.
     pub fn replicas(&self) -> impl Iterator<Item = Observed> {
-        self.0.registry().iter().map(|replica| observe(&replica))
+        self.status.registry().iter().map(|replica| observe(&replica))
     }
 
     /// What a scrape would show of all replicas, by partition. Call it on the broker's runtime, because it reads that
     /// clock.
     pub fn gauges(&self) -> impl Iterator<Item = ReplicaGauges> {
-        self.0.registry().iter().map(|replica| self.0.gauges_of(&replica))
+        self.status.registry().iter().map(|replica| self.status.gauges_of(&replica))
     }
 
     #[cfg(all(test, feature = "full"))]
     pub(crate) fn registry(&self) -> &crate::registry::Registry {
-        self.0.registry()
+        self.status.registry()
     }
 
     /// Proposes a command as if a peer had sent it. Returns whether this broker leads, and has applied it.
     pub async fn propose(&self, to: PartitionId, command: &pb::Command) -> bool {
-        let Some(replica) = self.0.registry().get(to.0) else { return false };
+        let Some(replica) = self.status.registry().get(to.0) else { return false };
         forward::commit(&replica, Command(command.encode_to_vec().into())).await.is_ok()
     }
 }

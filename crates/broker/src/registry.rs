@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use evenkeel_protocol::{PartitionId, SYSTEM_GROUP};
+use evenkeel_protocol::internal::v1 as pb;
+use evenkeel_protocol::{NodeId, PartitionId, ReadVotes, SYSTEM_GROUP};
 use evenkeel_raft_storage::{GroupLog, Wal};
 use parking_lot::{Mutex, RwLock};
 
@@ -83,6 +84,21 @@ impl Registry {
 
     pub fn get(&self, partition: u32) -> Option<Arc<Replica>> {
         self.0.replicas.read().by_partition.get(&PartitionId(partition)).cloned()
+    }
+
+    /// What the replicas of these groups report to a leader's vote check.
+    pub fn votes(&self, groups: impl IntoIterator<Item = u32>) -> Vec<pb::GroupVote> {
+        groups.into_iter().filter_map(|group| self.get(group)?.reported_vote()).collect()
+    }
+
+    /// Lets a gateway in this process read the votes. It keeps no replica alive. Those that it finds hold the lock of
+    /// the state database, so no later process can have voted from this data directory.
+    pub fn votes_for_gateway(&self, node: NodeId, process: u32) -> ReadVotes {
+        let registry = Arc::downgrade(&self.0);
+        Arc::new(move |groups| {
+            let votes = Self(registry.upgrade()?).votes(groups.iter().copied());
+            Some(pb::Witness { node_id: node.0, process, votes })
+        })
     }
 
     pub fn list(&self) -> ReplicaList {

@@ -231,7 +231,11 @@ impl Gateway {
         let prometheus = install_recorder()?;
         let stopping = CancellationToken::new();
         let secured = security.dialer();
-        let dialer = Dialer::new(move |endpoint| secured.channel(&endpoint));
+        let own_votes = match &monitoring {
+            Monitoring::Own(_) => None,
+            Monitoring::OfBroker(embedded) => Some(embedded.votes()),
+        };
+        let dialer = Dialer::new(move |endpoint| secured.channel(&endpoint)).beside(own_votes);
         let threads = ControlPlane::start().map_err(GatewayError::Threads)?;
         let control = threads.handle();
         let memory = budgets(&options);

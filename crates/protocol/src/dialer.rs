@@ -1,5 +1,6 @@
 //! How a process reaches others: over the network, or in whatever way a simulation provides.
 
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::fmt;
 use std::io;
@@ -7,9 +8,18 @@ use std::sync::Arc;
 
 use tonic::transport::{Channel, Endpoint};
 
+use crate::internal::v1::Witness;
+
+/// Reads a broker's present votes in these groups from its memory. `None` while that broker does not run.
+pub type ReadVotes = Arc<dyn Fn(&BTreeSet<u32>) -> Option<Witness> + Send + Sync>;
+
 /// Makes connections to endpoints. Cheap to clone.
 #[derive(Clone)]
-pub struct Dialer(Arc<dyn Fn(Endpoint) -> Channel + Send + Sync>);
+pub struct Dialer {
+    connect: Arc<dyn Fn(Endpoint) -> Channel + Send + Sync>,
+    /// Reaches the broker in this process, if there is one.
+    pub own_votes: Option<ReadVotes>,
+}
 
 impl Dialer {
     /// Over TCP.
@@ -21,13 +31,19 @@ impl Dialer {
     /// Connects in any other way. The function must return the channel at once, without waiting for the
     /// connection.
     pub fn new(connect: impl Fn(Endpoint) -> Channel + Send + Sync + 'static) -> Self {
-        Self(Arc::new(connect))
+        Self { connect: Arc::new(connect), own_votes: None }
+    }
+
+    /// For a gateway that shares its process with a broker.
+    #[must_use]
+    pub fn beside(self, own_votes: Option<ReadVotes>) -> Self {
+        Self { own_votes, ..self }
     }
 
     /// A channel that connects on first use, and again whenever the connection has broken.
     #[must_use]
     pub fn channel(&self, endpoint: Endpoint) -> Channel {
-        (self.0)(endpoint)
+        (self.connect)(endpoint)
     }
 }
 

@@ -29,7 +29,7 @@ pub use backoff::Backoff;
 pub use cluster_uuid::ClusterUuid;
 pub use cluster_version::ClusterVersion;
 pub use cursor::{Cursor, NotACursor};
-pub use dialer::{Dialer, could_not_connect, is_refusal, nobody_listens};
+pub use dialer::{Dialer, ReadVotes, could_not_connect, is_refusal, nobody_listens};
 pub use fence::{
     CONFIRMS_OFFERS, NotAFence, POOL_NAME_BYTES_MAX, POOL_SHARDS_MAX, TOKEN_FLOOR_MAX, is_pool_name,
     is_pool_under, token_floor,

@@ -1,4 +1,4 @@
-//! An embedded gateway's share of its broker's monitoring port. Neither crate imports the other.
+//! What an embedded gateway shares with its broker: the monitoring port, tokens and votes. Neither crate imports the other.
 
 use std::sync::{Arc, OnceLock};
 
@@ -7,6 +7,7 @@ use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
+use evenkeel_protocol::ReadVotes;
 use evenkeel_transport::TokenHistory;
 use tokio::runtime::Handle;
 use tower::ServiceExt;
@@ -33,6 +34,7 @@ pub struct Offer {
 #[derive(Clone, Default)]
 pub struct EmbeddedGateway {
     offer: Arc<OnceLock<Offer>>,
+    votes: Arc<OnceLock<ReadVotes>>,
     /// Both refuse the same revoked tokens, and the broker reports which tokens clients use.
     pub token_history: Arc<TokenHistory>,
 }
@@ -41,6 +43,17 @@ impl EmbeddedGateway {
     /// The gateway has started.
     pub fn offer(&self, offer: Offer) {
         self.offer.get_or_init(|| offer);
+    }
+
+    /// The broker has started.
+    pub fn offer_votes(&self, votes: ReadVotes) {
+        self.votes.get_or_init(|| votes);
+    }
+
+    /// Reads the broker's votes, once it has started.
+    pub fn votes(&self) -> ReadVotes {
+        let votes = Arc::clone(&self.votes);
+        Arc::new(move |groups| votes.get()?(groups))
     }
 
     /// Its part of a scrape.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use evenkeel_api::partitions::Partition;
 use evenkeel_broker::{Observed, Observer, ReplicaGauges};
-use evenkeel_protocol::Epoch;
+use evenkeel_protocol::{Epoch, ReadVotes};
 use evenkeel_raft_storage::{PartitionReader, StateStore, Wal};
 use evenkeel_test_support::history::{OperationId, Reply};
 use parking_lot::Mutex;
@@ -253,6 +253,11 @@ impl Checker {
 
     pub fn runs(&self, node: usize) -> bool {
         self.brokers[node].observer.is_some()
+    }
+
+    /// How a gateway in the broker's process reads its votes.
+    pub fn votes_of(&self, node: usize) -> Option<ReadVotes> {
+        Some(self.brokers.get(node)?.observer.as_ref()?.votes.clone())
     }
 
     pub fn all_run(&self) -> bool {

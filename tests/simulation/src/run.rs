@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use evenkeel_gateway::{InProcess, Options};
+use evenkeel_protocol::Dialer;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use parking_lot::Mutex;
 use tempfile::TempDir;
@@ -270,13 +271,19 @@ fn run_scripted(plan: Plan, shape: Shape, folders: Vec<TempDir>) -> anyhow::Resu
     Ok(Report::of(&shared.lock(), Duration::ZERO))
 }
 
+/// In half of the runs, the gateway reads the votes of one broker, as if it were embedded there.
+fn dialer_beside_a_broker(seed: u64, shared: &Shared, shape: Shape) -> Dialer {
+    let (node, shared) = (seed as usize % (2 * shape.machines()), shared.clone());
+    network::dialer().beside(Some(Arc::new(move |groups| shared.lock().votes_of(node)?(groups))))
+}
+
 /// A gateway and its users.
 async fn use_cluster(seed: u64, shared: Shared, shape: Shape, value_prefix: &'static str) -> turmoil::Result {
     const CLIENTS: u64 = 5;
     let mut options = Options::default();
     options.cluster.brokers = contacts(shape.brokers);
     options.routing.park_timeout = Duration::from_secs(4);
-    let gateway = Arc::new(InProcess::start(&options, &network::dialer())?);
+    let gateway = Arc::new(InProcess::start(&options, &dialer_beside_a_broker(seed, &shared, shape))?);
     let client = |number: u64| Client {
         gateway: gateway.clone(),
         shared: shared.clone(),

@@ -65,7 +65,9 @@ impl Broker {
     ) -> Result<Self, BrokerError> {
         let inventory = Inventory::read(&storage.data, &foundation.map)?;
         let parts = Arc::new(Parts::start(foundation, storage, &inventory, dialer).await?);
-        started(Observer::new(parts.status.clone()));
+        let process = parts.watermark_file.watermarks.process();
+        let votes = parts.registry.votes_for_gateway(parts.identity.get().node, process);
+        started(Observer::new(parts.status.clone(), votes));
         let ((request_stop, stop), (failed, failures)) = (Stop::new(), mpsc::channel(1));
         let tasks = Tasks::new(stop, failed);
         let reconciler =

@@ -4,6 +4,9 @@
 //! A later leader needs the votes of a majority, and each replica records its vote before it sends it. So if a majority
 //! still has this leader's vote after a read has arrived, no later leader had been elected by then. This leader has
 //! applied all that it acknowledged itself, and with its first entry all that earlier leaders did.
+//!
+//! A read arrives at its gateway first. An embedded gateway sends the vote of its own broker along, as a *witness*, so
+//! a leader of three voters usually has a majority without asking.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +40,7 @@ impl Replica {
     }
 
     /// Whether a majority shows that this replica led when it was called. `false` proves nothing.
-    pub(super) async fn confirm_by_votes(&self) -> bool {
+    pub(super) async fn confirm_by_votes(&self, witness: Option<&pb::Witness>) -> bool {
         let Some(Epoch { term, node }) = self.leads() else { return false };
         let group = self.partition.0;
         let expected = pb::GroupVote { group, term, node_id: node.0 };
@@ -53,10 +56,19 @@ impl Replica {
             Some(async move { votes.await.is_ok_and(|votes| confirms(&votes, expected)).then_some(from) })
         };
 
+        let witness = witness.filter(|witness| confirms(&witness.votes, expected));
+        let mut confirmed =
+            Vec::from_iter(witness.and_then(|witness| self.voter_of(witness, &members.voters)));
+        if is_quorum(&confirmed) {
+            return true;
+        }
+
         // Only as many as a majority needs are asked at first.
-        let mut unasked = in_order_of_asking(&members.voters, node).into_iter();
+        let mut unasked = in_order_of_asking(&members.voters, node);
+        unasked.retain(|peer| !confirmed.contains(&peer.node));
+        let mut unasked = unasked.into_iter();
         let mut responses = FuturesUnordered::new();
-        let mut asked = Vec::new();
+        let mut asked = confirmed.clone();
         let mut timeout = Duration::ZERO;
         while !is_quorum(&asked) {
             let Some(peer) = unasked.next() else { return false };
@@ -66,7 +78,6 @@ impl Replica {
                 timeout = timeout.max(late_after(peer));
             }
         }
-        let mut confirmed = Vec::new();
         let mut has_asked_all = false;
         let mut timer = std::pin::pin!(tokio::time::sleep(timeout));
         while !is_quorum(&confirmed) {
@@ -90,6 +101,13 @@ impl Replica {
             }
         }
         true
+    }
+
+    /// A witness counts only if it is the process that a check would reach. Another one with its node id may run on a
+    /// stale copy of the data directory.
+    fn voter_of(&self, witness: &pb::Witness, voters: &[Arc<Peer>]) -> Option<NodeId> {
+        let peer = voters.iter().find(|peer| peer.node.0 == witness.node_id)?;
+        (peer.responding_process(self.lease) == Some(witness.process)).then_some(peer.node)
     }
 }
 

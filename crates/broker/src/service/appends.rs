@@ -230,8 +230,7 @@ impl Receiver {
     }
 
     fn on_vote_check(&self, pb::VoteCheck { round, groups }: pb::VoteCheck) {
-        let registry = &self.service.registry;
-        let votes = groups.into_iter().filter_map(|group| registry.get(group)?.reported_vote()).collect();
+        let votes = self.service.registry.votes(groups);
         // The queue has a place for each round that the sender may have in flight.
         let _ = self.vote_checks.try_send(pb::VoteCheckResponse { round, votes });
     }

@@ -1,11 +1,11 @@
 //! Serves a gateway's stream of gets. They arrive in frames, and are read partition by partition.
 //!
-//! A get checks the lease with openraft and, unless its record is cached, runs on a blocking thread. Gets of
+//! A get has the leadership confirmed and, unless its record is cached, runs on a blocking thread. Gets of
 //! one partition in one frame share both steps.
 //!
 //! Nothing is read until it has a slot in the response queue ([`get_responses`]).
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use evenkeel_protocol::internal::v1 as pb;
@@ -14,19 +14,16 @@ use evenkeel_protocol::internal::v1::refused::Reason;
 use evenkeel_raft_storage::PartitionReader;
 use evenkeel_server::traces::{Kind, Span, TraceContext, begin};
 use futures::StreamExt;
-use futures::stream::BoxStream;
+use futures::stream::{BoxStream, FuturesUnordered};
 use prost::Message;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
-use super::admission::{InFlightLimits, readable, routing_unknown};
+use super::admission::{InFlightLimits, readable_with, routing_unknown};
 use super::get_responses::{self, Get, RESPONSE_BYTES_MAX, ResponseQueue, tagged};
 use crate::registry::Registry;
 use crate::replica::{ReadRefusal, Replica, refused};
-
-/// This many cached records can be read in the time that it takes to wake a thread.
-const INLINE_READS_MAX: usize = 16;
 
 /// Serves `inbound` until it ends.
 pub fn serve(
@@ -35,7 +32,7 @@ pub fn serve(
     inbound: Streaming<pb::GetFrame>,
 ) -> BoxStream<'static, Result<pb::GetResponseFrame, Status>> {
     let (queue, frames) = get_responses::open();
-    tokio::spawn(Arc::new(Getter { registry, limits, queue }).run(inbound));
+    tokio::spawn(Getter { registry, limits, queue }.run(inbound));
     frames.map(Ok).boxed()
 }
 
@@ -45,44 +42,67 @@ struct Getter {
     queue: ResponseQueue,
 }
 
+/// The gets of one partition in one frame.
+struct Group {
+    partition: u32,
+    stale: bool,
+    gets: Vec<Get>,
+    witness: Option<Arc<pb::Witness>>,
+    permit: Option<OwnedSemaphorePermit>,
+    /// Of the traced gets. They end with the group.
+    spans: Vec<Span>,
+}
+
 impl Getter {
-    async fn run(self: Arc<Self>, mut inbound: Streaming<pb::GetFrame>) {
-        while let Ok(Some(frame)) = inbound.message().await {
-            let now = Instant::now();
-            let mut groups: HashMap<(u32, bool), (Vec<Get>, Vec<Span>)> = HashMap::new();
-            for pb::TaggedGet { tag, get, wait_ms, traceparent } in frame.gets {
-                // An empty get is treated as one for an unknown partition.
-                let get = get.unwrap_or_default();
-                let (gets, spans) = groups.entry((get.partition_id, get.stale)).or_default();
-                gets.push(Get::new(tag, get.key, now, wait_ms));
-                spans.extend(span_of_read("Gets", &traceparent));
-            }
-            for ((partition, stale), (gets, spans)) in groups {
-                let cached = || {
-                    let replica = self.registry.get(partition);
-                    replica.is_some_and(|replica| are_cached(replica.reader(), &gets))
-                };
-                // The permits bound the number of tasks. Only the few that read the system group hold none.
-                match self.limits.for_reads(partition, gets.len(), cached) {
-                    Ok(permit) => {
-                        drop(tokio::spawn(Arc::clone(&self).respond(partition, stale, gets, permit, spans)))
-                    }
-                    Err(refused) => self.queue.refuse(&gets, &GetResult::Refused(refused)),
+    /// One task serves all partitions, so the responses to a frame are ready together.
+    async fn run(self, mut inbound: Streaming<pb::GetFrame>) {
+        let mut in_flight = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                biased;
+                Some(()) = in_flight.next(), if !in_flight.is_empty() => {}
+                frame = inbound.message() => {
+                    let Ok(Some(frame)) = frame else { break };
+                    in_flight.extend(self.admit(frame).into_iter().map(|group| self.respond(group)));
                 }
             }
         }
+        // A read that waits for the disk must keep its permit.
+        in_flight.collect::<()>().await;
     }
 
-    /// The spans of the traced gets end with it.
-    async fn respond(
-        self: Arc<Self>,
-        partition: u32,
-        stale: bool,
-        mut gets: Vec<Get>,
-        _permit: Option<OwnedSemaphorePermit>,
-        _spans: Vec<Span>,
-    ) {
-        match readable(&self.registry, partition, stale).await {
+    /// Sorts a frame by partition, and refuses what exceeds the limits.
+    fn admit(&self, pb::GetFrame { gets, witness }: pb::GetFrame) -> Vec<Group> {
+        let now = Instant::now();
+        let mut sorted: BTreeMap<(u32, bool), (Vec<Get>, Vec<Span>)> = BTreeMap::new();
+        for pb::TaggedGet { tag, get, wait_ms, traceparent } in gets {
+            // An empty get is treated as one for an unknown partition.
+            let get = get.unwrap_or_default();
+            let (gets, spans) = sorted.entry((get.partition_id, get.stale)).or_default();
+            gets.push(Get::new(tag, get.key, now, wait_ms));
+            spans.extend(span_of_read("Gets", &traceparent));
+        }
+        let witness = witness.map(Arc::new);
+        let mut groups = Vec::with_capacity(sorted.len());
+        for ((partition, stale), (gets, spans)) in sorted {
+            let cached = || {
+                let replica = self.registry.get(partition);
+                replica.is_some_and(|replica| are_cached(replica.reader(), &gets))
+            };
+            // The permits bound the number of groups. Only the few that read the system group hold none.
+            match self.limits.for_reads(partition, gets.len(), cached) {
+                Ok(permit) => {
+                    groups.push(Group { partition, stale, gets, witness: witness.clone(), permit, spans });
+                }
+                Err(refused) => self.queue.refuse(&gets, &GetResult::Refused(refused)),
+            }
+        }
+        groups
+    }
+
+    async fn respond(&self, group: Group) {
+        let Group { partition, stale, mut gets, witness, permit: _permit, spans: _spans } = group;
+        match readable_with(&self.registry, partition, stale, witness.as_deref()).await {
             Ok(replica) if replica.awaits_routing() => {
                 self.queue.refuse(&gets, &GetResult::Refused(routing_unknown()))
             }
@@ -143,9 +163,9 @@ pub fn span_of_read(call: &str, traceparent: &str) -> Option<Span> {
     Some(begin(|| format!("evenkeel.internal.v1.Broker/{call}"), Kind::Server, Some(parent)))
 }
 
-/// Whether these are few and all cached, so that they can be read inline.
+/// Whether these are all cached, so that they can be read inline.
 fn are_cached(reader: &PartitionReader, gets: &[Get]) -> bool {
-    gets.len() <= INLINE_READS_MAX && gets.iter().all(|get| reader.is_cached(&get.key))
+    gets.iter().all(|get| reader.is_cached(&get.key))
 }
 
 pub fn read_one(reader: &PartitionReader, key: &[u8]) -> GetResult {

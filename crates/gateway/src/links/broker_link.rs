@@ -21,8 +21,8 @@ use evenkeel_protocol::internal::v1::{
     Refused, TaggedGet, WatchStatusRequest, Write, broker_get_response, broker_list_response,
 };
 use evenkeel_protocol::{
-    AgentPrefix, Backoff, Dialer, MESSAGE_BYTES_MAX, NodeId, PartitionId, PrefixedChannel, is_refusal,
-    unclaimed, wire_version,
+    AgentPrefix, Backoff, Dialer, MESSAGE_BYTES_MAX, NodeId, PartitionId, PrefixedChannel, ReadVotes,
+    is_refusal, unclaimed, wire_version,
 };
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
@@ -118,6 +118,8 @@ pub(crate) struct BrokerLink {
     pub(super) endpoint: Endpoint,
     /// Connects with these flow-control windows, of a stream and of the connection.
     dial: Box<dyn Fn(Endpoint, u32, u32) -> Channel + Send + Sync>,
+    /// Those of the broker in this process, if there is one.
+    own_votes: Option<ReadVotes>,
     /// The broker that relays, and its endpoint. Streams are reopened when this changes.
     relay: watch::Sender<Option<(NodeId, Endpoint)>>,
     /// Present while the streams are open.
@@ -149,6 +151,7 @@ impl BrokerLink {
             .keep_alive_while_idle(true)
             // Frames of cancelled calls count towards this limit, over a connection's whole life.
             .http2_max_local_error_reset_streams(None);
+        let own_votes = dialer.own_votes.clone();
         let (dialer, runtime) = (dialer.clone(), Handle::current());
         let dial = move |endpoint: Endpoint, stream_window: u32, connection_window: u32| {
             // A connection stays on the threads on which it was made, and the first to watch may be on one of
@@ -170,6 +173,7 @@ impl BrokerLink {
             runtime: Handle::current(),
             endpoint,
             dial: Box::new(dial),
+            own_votes,
             relay: watch::Sender::new(None),
             writes: RwLock::new(None),
             gets: RwLock::new(None),
@@ -501,7 +505,8 @@ async fn keep_open<X: Rpc, F>(
     let mut relay = link.relay.subscribe();
     loop {
         let opened = Instant::now();
-        let (stream, frames) = tagged_stream::open::<X>();
+        let (stream, mut frames) = tagged_stream::open::<X>();
+        frames.votes.clone_from(&link.own_votes);
         relay.mark_unchanged();
         let served = async {
             if let Ok(Ok(response)) = timeout(OPEN_TIMEOUT, open(link.client(), frames)).await {

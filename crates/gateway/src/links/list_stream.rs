@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use evenkeel_protocol::ReadVotes;
 use evenkeel_protocol::internal::v1::{ListFrame, MergedList, MergedPage};
 use prost::Message;
 
@@ -24,10 +25,52 @@ impl Rpc for Lists {
     }
 
     fn frame(requests: impl ExactSizeIterator<Item = (u64, Self::Request, Duration)>) -> ListFrame {
-        ListFrame { lists: requests.map(|(tag, list, _)| MergedList { tag, ..list }).collect() }
+        ListFrame {
+            lists: requests.map(|(tag, list, _)| MergedList { tag, ..list }).collect(),
+            witness: None,
+        }
+    }
+
+    fn add_witness(frame: &mut ListFrame, votes: &ReadVotes) {
+        let lists = frame.lists.iter().filter(|list| list.range.as_ref().is_some_and(|range| !range.stale));
+        frame.witness =
+            votes(&lists.flat_map(|list| &list.partitions).map(|listed| listed.partition_id).collect());
     }
 
     fn responses(page: MergedPage) -> impl Iterator<Item = (u64, Option<Self::Response>)> {
         std::iter::once((page.tag, Some(page)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use evenkeel_protocol::internal::v1::{BrokerListRequest, GroupVote, ListedPartition, Witness};
+    use futures::StreamExt;
+    use tokio::time::Instant;
+
+    use super::*;
+    use crate::links::limiter::Origin;
+    use crate::links::tagged_stream::{Outstanding, open};
+
+    fn send(stream: &ListStream, partition_id: u32, stale: bool) -> Outstanding<MergedPage> {
+        let range = Some(BrokerListRequest { stale, ..Default::default() });
+        let partitions = vec![ListedPartition { partition_id, doublings: 0 }];
+        let list = MergedList { range, partitions, ..Default::default() };
+        stream.send(list, Origin::Exempt, Instant::now() + Duration::from_secs(9)).unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_frame_has_the_votes_for_its_linearizable_lists() {
+        let (stream, mut frames) = open::<Lists>();
+        frames.votes = Some(Arc::new(|groups| {
+            let votes = groups.iter().map(|&group| GroupVote { group, ..Default::default() }).collect();
+            Some(Witness { votes, ..Default::default() })
+        }));
+        let _in_flight =
+            [(7, false), (5, true), (3, false), (7, false)].map(|(id, stale)| send(&stream, id, stale));
+        let votes = frames.next().await.unwrap().witness.unwrap().votes;
+        assert_eq!(votes.iter().map(|vote| vote.group).collect::<Vec<_>>(), [3, 7]);
     }
 }

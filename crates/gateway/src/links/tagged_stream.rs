@@ -1,8 +1,8 @@
 //! One bidirectional stream to a broker: frames of requests go out, frames of responses come back, matched by
 //! tag. Writes, gets and lists have one each.
 //!
-//! A frame carries whatever is waiting when the connection is ready for more, up to a bound. There is no
-//! timer, so a lone request leaves at once and a busy stream batches by itself. The HTTP/2 connection polls
+//! A frame carries whatever is waiting when the connection is ready for more, up to a bound. So a
+//! lone request leaves at once, and a busy stream batches by itself. The HTTP/2 connection polls
 //! the frame stream directly: between a request's task and the socket there is one queue and no other task.
 //!
 //! Every request ends in exactly one way: with the broker's response, as *not sent* or *overdue* (it never
@@ -17,6 +17,7 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use evenkeel_protocol::ReadVotes;
 use foldhash::fast::FixedState;
 use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
@@ -47,6 +48,8 @@ pub(crate) trait Rpc {
     }
     /// One frame of requests, each with its tag and how much longer its response is awaited.
     fn frame(requests: impl ExactSizeIterator<Item = (u64, Self::Request, Duration)>) -> Self::Frame;
+    /// Adds the votes of this process's broker in the partitions whose leaders have to confirm the frame's reads.
+    fn add_witness(_: &mut Self::Frame, _: &ReadVotes) {}
     /// The responses of a frame by tag; `None` for an empty one.
     fn responses(frame: Self::ResponseFrame) -> impl Iterator<Item = (u64, Option<Self::Response>)>;
 }
@@ -146,6 +149,8 @@ pub(crate) struct Frames<X: Rpc> {
     /// Ends when the next sweep is due. It is polled only while requests wait for the window.
     sweep: Pin<Box<Sleep>>,
     waiting: Arc<Mutex<Waiting<X::Response>>>,
+    /// Those of the broker in this process, if there is one.
+    pub(crate) votes: Option<ReadVotes>,
 }
 
 /// A stream that is not connected yet.
@@ -160,7 +165,7 @@ pub(crate) fn open<X: Rpc>() -> (TaggedStream<X>, Frames<X>) {
     }));
     let stream = TaggedStream { queue: sender, waiting: Arc::clone(&waiting), next_tag: AtomicU64::new(1) };
     let (limiter, sweep) = (Limiter::new(Instant::now()), Box::pin(tokio::time::sleep(SWEEP_INTERVAL)));
-    (stream, Frames { queue: receiver, received: Vec::new(), limiter, sweep, waiting })
+    (stream, Frames { queue: receiver, received: Vec::new(), limiter, sweep, waiting, votes: None })
 }
 
 impl<X: Rpc> TaggedStream<X> {
@@ -302,7 +307,12 @@ impl<X: Rpc> Stream for Frames<X> {
             frame.push((tag, request, wait.until.saturating_duration_since(now)));
         }
         if !frame.is_empty() {
-            return Poll::Ready(Some(X::frame(frame.into_iter())));
+            let mut frame = X::frame(frame.into_iter());
+            // Only now: a vote from before a request's arrival would prove nothing for that request.
+            if let Some(votes) = &this.votes {
+                X::add_witness(&mut frame, votes);
+            }
+            return Poll::Ready(Some(frame));
         }
         // Also if all of them were abandoned: a limiter that was full has not polled the queue.
         if had_queued {

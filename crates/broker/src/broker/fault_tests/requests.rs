@@ -1,5 +1,6 @@
 //! What clients get while disks or links hold up a partition: writes, reads and watches.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use evenkeel_protocol::internal::v1::broker_watch_response::Result as Watch;
@@ -144,7 +145,8 @@ async fn cached_records_are_read_without_a_permit() {
             wait_ms: 10_000,
             ..Default::default()
         };
-        let frames = [vec![get(false); READS_MAX], vec![get(true)]].map(|gets| pb::GetFrame { gets });
+        let frames =
+            [vec![get(false); READS_MAX], vec![get(true)]].map(|gets| pb::GetFrame { gets, witness: None });
         let responses = BrokerClient::new(cluster.channel(0)).gets(iter(frames).chain(pending())).await;
         let response = responses.unwrap().into_inner().message().await.unwrap().unwrap();
         response.responses.into_iter().map(|get| (get.tag, get.response.unwrap().result)).next()
@@ -153,6 +155,38 @@ async fn cached_records_are_read_without_a_permit() {
         read = read => assert!(matches!(read, Some((1, Some(Get::Found(_))))), "{read:?}"),
         response = cluster.write(0) => unreachable!("nobody else has saved it: {response:?}"),
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_witness_confirms_a_read_only_with_the_leaders_vote_and_the_peers_process() {
+    let changes: [fn(&mut pb::Witness); 5] = [
+        |_| {},
+        |witness| witness.votes[0].term += 1,
+        |witness| witness.votes.clear(),
+        |witness| witness.process ^= 1,
+        |witness| witness.node_id = 0,
+    ];
+    let cluster = Cluster::start(3).await;
+    cluster.write(0).await;
+    // No vote check gets a response.
+    cluster.stall_links();
+    let votes = cluster.brokers[1].observer.lock().clone().unwrap().votes;
+    let frames = changes.into_iter().zip(0..).map(|(change, tag)| {
+        let mut witness = votes(&[PARTITION].into()).unwrap();
+        change(&mut witness);
+        let get = pb::BrokerGetRequest { partition_id: PARTITION, key: "k".into(), stale: false };
+        let get = pb::TaggedGet { tag, get: Some(get), wait_ms: 60_000, ..Default::default() };
+        pb::GetFrame { gets: vec![get], witness: Some(witness) }
+    });
+    let frames = iter(frames.collect::<Vec<_>>()).chain(pending());
+    let mut responses = BrokerClient::new(cluster.channel(0)).gets(frames).await.unwrap().into_inner();
+    let mut found = BTreeMap::new();
+    while found.len() < changes.len() {
+        for get in responses.message().await.unwrap().unwrap().responses {
+            found.insert(get.tag, matches!(get.response.unwrap().result, Some(Get::Found(_))));
+        }
+    }
+    assert_eq!(found.into_values().collect::<Vec<_>>(), [true, false, false, false, false]);
 }
 
 #[tokio::test(start_paused = true)]
