@@ -44,8 +44,8 @@ pub use state::{
     CHUNK_BYTES_MAX, CLIENTS_MAX, ChangeTail, Changes, ChangesError, ChangesPage, Checksum,
     DEADLINE_MARGIN_MS, Deadline, EXPORTER_NAME_BYTES_MAX, EXPORTERS_MAX, ListPage, MarkerWait, MergedPage,
     MovingKeys, OpenPartitionError, OpenStoreError, PartitionReader, PartitionStateMachine, RecordsHasher,
-    Scan, Snapshot, SnapshotBuilder, SnapshotChunks, SnapshotReceiver, SplitSource, StateStore, Trim,
-    entry_checksum, forget_replica, timelines,
+    Scan, ScanView, Snapshot, SnapshotBuilder, SnapshotChunks, SnapshotReceiver, SplitSource, StateStore,
+    Trim, entry_checksum, forget_replica, timelines,
 };
 pub use store_options::StoreOptions;
 pub use type_config::{Command, GroupId, TypeConfig};

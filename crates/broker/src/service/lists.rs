@@ -2,6 +2,7 @@
 //!
 //! Each partition's leadership is confirmed before the view is opened, so the view has every acknowledged write.
 //! The split state is read from that view, so a page covers exactly the keys that the gateway has asked for.
+//! The lists of a frame share the confirmation, the change of threads and the view.
 
 use std::sync::Arc;
 
@@ -9,7 +10,8 @@ use evenkeel_protocol::has_bug;
 use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::internal::v1::refused::Reason;
 use evenkeel_protocol::v1::PartitionPosition;
-use evenkeel_raft_storage::{ListPage, MergedPage, PartitionReader, Scan};
+use evenkeel_raft_storage::{ListPage, MergedPage, PartitionReader, Scan, ScanView};
+use evenkeel_server::traces::Span;
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::BoxStream;
@@ -17,7 +19,7 @@ use prost::Message;
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 
-use super::admission::{InFlightLimits, readable};
+use super::admission::{InFlightLimits, readable_with};
 use super::gets;
 use crate::registry::Registry;
 use crate::replica::{Replica, refused};
@@ -27,56 +29,120 @@ const BYTES_MAX: u64 = 4 << 20;
 /// How many pages of one gateway are being read or wait for its connection. A gateway builds up to 16 at a time,
 /// and may have abandoned others.
 const PAGES_MAX: usize = 32;
+/// Lists that share a view are read one after the other until their pages have this size. A thread for each of the
+/// rest is then worth its cost.
+const SHARED_BYTES_MAX: usize = 128 << 10;
+
+type Pages = mpsc::Sender<Result<pb::MergedPage, Status>>;
+/// Replicas that may be read, each with the number of doublings that the gateway expects of it.
+type Confirmed = [(Arc<Replica>, u32)];
+
+/// A list that has a place for its page.
+struct Asked {
+    tag: u64,
+    range: pb::BrokerListRequest,
+    slot: mpsc::OwnedPermit<Result<pb::MergedPage, Status>>,
+    _span: Option<Span>,
+}
+
+impl Asked {
+    fn respond(self, page: pb::MergedPage) {
+        self.slot.send(Ok(pb::MergedPage { tag: self.tag, ..page }));
+    }
+}
+
+/// The lists of one frame that read the same partitions. Lists of other partitions do not wait for their confirmation.
+struct Group {
+    partitions: Vec<pb::ListedPartition>,
+    stale: bool,
+    witness: Option<pb::Witness>,
+    lists: Vec<Asked>,
+}
 
 /// Serves `inbound` until it ends.
 pub fn serve(
     registry: Registry,
     limits: InFlightLimits,
-    mut inbound: Streaming<pb::ListFrame>,
+    inbound: Streaming<pb::ListFrame>,
 ) -> BoxStream<'static, Result<pb::MergedPage, Status>> {
     let (pages, mut ready) = mpsc::channel(PAGES_MAX);
-    tokio::spawn(async move {
-        while let Ok(Some(frame)) = inbound.message().await {
-            for list in frame.lists {
-                let Ok(slot) = pages.clone().reserve_owned().await else { return };
-                let (registry, limits) = (registry.clone(), limits.clone());
-                tokio::spawn(async move {
-                    let _span = gets::span_of_read("Lists", &list.traceparent);
-                    let tag = list.tag;
-                    let page = of_partitions(&registry, &limits, list).await.unwrap_or_default();
-                    slot.send(Ok(pb::MergedPage { tag, ..page }));
-                });
-            }
-        }
-    });
+    tokio::spawn(run(registry, limits, inbound, pages));
     futures::stream::poll_fn(move |cx| ready.poll_recv(cx)).boxed()
 }
 
-/// Leaves out the partitions that cannot be read here, and returns `None` if none can. The gateway asks those one by
-/// one, and then learns why.
-async fn of_partitions(
-    registry: &Registry,
-    limits: &InFlightLimits,
-    list: pb::MergedList,
-) -> Option<pb::MergedPage> {
-    let range = list.range?;
-    let _permit = limits.for_reads(list.partitions.first()?.partition_id, 1, || false).ok()?;
-    let confirm = |listed: &pb::ListedPartition| readable(registry, listed.partition_id, range.stale);
-    let confirmed = join_all(list.partitions.iter().map(confirm)).await;
-    let replicas: Vec<_> = (confirmed.into_iter().zip(list.partitions))
-        .filter_map(|(replica, listed)| Some((replica.ok()?, listed.doublings)))
-        .collect();
-    let first = Arc::clone(&replicas.first()?.0);
-    first.reader().off_runtime(move |_| read_merged(&replicas, &range)).await.ok()?.ok()
+async fn run(
+    registry: Registry,
+    limits: InFlightLimits,
+    mut inbound: Streaming<pb::ListFrame>,
+    pages: Pages,
+) {
+    while let Ok(Some(pb::ListFrame { mut lists, witness })) = inbound.message().await {
+        while !lists.is_empty() {
+            let (partitions, stale) = (lists[0].partitions.clone(), is_stale(&lists[0]));
+            let mut group = Group { partitions, stale, witness: witness.clone(), lists: Vec::new() };
+            // A group takes only the places that are free, so that it never waits for its own.
+            let is_alike =
+                |list: &mut pb::MergedList| list.partitions == group.partitions && is_stale(list) == stale;
+            for list in lists.extract_if(.., is_alike).take(pages.capacity().max(1)).collect::<Vec<_>>() {
+                let Ok(slot) = pages.clone().reserve_owned().await else { return };
+                let _span = gets::span_of_read("Lists", &list.traceparent);
+                group.lists.push(Asked { tag: list.tag, range: list.range.unwrap_or_default(), slot, _span });
+            }
+            tokio::spawn(respond(registry.clone(), limits.clone(), group));
+        }
+    }
 }
 
-/// Each replica comes with the number of doublings that the gateway expects of it.
+fn is_stale(list: &pb::MergedList) -> bool {
+    list.range.as_ref().is_some_and(|range| range.stale)
+}
+
+/// A page leaves out the partitions that cannot be read here. The gateway asks those one by one, and then learns why.
+async fn respond(registry: Registry, limits: InFlightLimits, group: Group) {
+    let Group { partitions, stale, witness, mut lists } = group;
+    let first = partitions.first().map(|listed| listed.partition_id);
+    if let Some(Ok(_permit)) = first.map(|first| limits.for_reads(first, lists.len(), || false)) {
+        let confirm = async |listed: pb::ListedPartition| {
+            let replica = readable_with(&registry, listed.partition_id, stale, witness.as_ref()).await;
+            Some((replica.ok()?, listed.doublings))
+        };
+        let replicas: Arc<Confirmed> =
+            join_all(partitions.into_iter().map(confirm)).await.into_iter().flatten().collect();
+        let rest = respond_to_first(&replicas, std::mem::take(&mut lists)).await;
+        join_all(rest.into_iter().map(|list| respond_to_first(&replicas, vec![list]))).await;
+    }
+    lists.into_iter().for_each(|list| list.respond(pb::MergedPage::default()));
+}
+
+/// Responds to at least one list, and returns the others.
+async fn respond_to_first(replicas: &Arc<Confirmed>, mut lists: Vec<Asked>) -> Vec<Asked> {
+    let ranges: Vec<_> = lists.iter().map(|list| list.range.clone()).collect();
+    let shared = Arc::clone(replicas);
+    let read = move |reader: &PartitionReader| {
+        let mut view = reader.scan_view().ok()?;
+        let (mut pages, mut bytes) = (Vec::new(), 0);
+        for range in &ranges {
+            bytes += pages.last().map_or(0, pb::MergedPage::encoded_len);
+            if bytes >= SHARED_BYTES_MAX {
+                break;
+            }
+            pages.push(read_merged(&mut view, &shared, range).unwrap_or_default());
+        }
+        Some(pages)
+    };
+    let pages = async { replicas.first()?.0.reader().off_runtime(read).await.ok()? };
+    let pages = pages.await.unwrap_or_else(|| vec![pb::MergedPage::default(); lists.len()]);
+    lists.drain(..pages.len()).zip(pages).for_each(|(list, page)| list.respond(page));
+    lists
+}
+
 fn read_merged(
-    replicas: &[(Arc<Replica>, u32)],
+    view: &mut ScanView,
+    replicas: &Confirmed,
     range: &pb::BrokerListRequest,
 ) -> std::io::Result<pb::MergedPage> {
     let readers: Vec<_> = replicas.iter().map(|(replica, _)| replica.reader()).collect();
-    let MergedPage { records, more, parts } = scan(&readers, range, |at| replicas[at].1)?;
+    let MergedPage { records, more, parts } = scan(view, &readers, range, |at| replicas[at].1)?;
     let (mut page, mut positions) = (pb::Page { records, more, ..Default::default() }, Vec::new());
     let mut bytes = std::collections::BTreeMap::<u32, usize>::new();
     for record in &page.records {
@@ -110,8 +176,9 @@ pub async fn of_partition(
             let page = reader.get_many(keys.clone(), bytes_max(&request)).map_err(unreadable)?;
             return check().map(|()| page);
         }
+        let mut view = reader.scan_view().map_err(unreadable)?;
         let MergedPage { records, more, mut parts } =
-            scan(&[reader], &request, |_| request.doublings).map_err(unreadable)?;
+            scan(&mut view, &[reader], &request, |_| request.doublings).map_err(unreadable)?;
         let part = parts.pop().flatten().ok_or_else(|| gets::not_served(pb::Misrouted::default()))?;
         Ok(ListPage { records, more, ..part })
     };
@@ -120,6 +187,7 @@ pub async fn of_partition(
 
 /// Reads those partitions that serve the keys which they have after so many `doublings`, by the reader's index.
 fn scan(
+    view: &mut ScanView,
     readers: &[&PartitionReader],
     range: &pb::BrokerListRequest,
     doublings: impl Fn(usize) -> u32,
@@ -127,7 +195,7 @@ fn scan(
     let pb::BrokerListRequest { prefix, first_key, after_key, before_key, .. } = range;
     let scan = Scan { prefix, first_key, after_key, before_key, keys_only: range.keys_only };
     let serves = |at, split: &pb::SplitState| split.serves(doublings(at)) || has_bug!(ListIgnoresModuli);
-    scan.merged(readers, serves, range.limit.clamp(1, RECORDS_MAX) as usize, bytes_max(range))
+    scan.merged(view, readers, serves, range.limit.clamp(1, RECORDS_MAX) as usize, bytes_max(range))
 }
 
 fn bytes_max(request: &pb::BrokerListRequest) -> usize {

@@ -1,7 +1,8 @@
 //! Reads one range of keys in several partitions of a store, from one view, and merges the records.
 
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BinaryHeap};
 use std::io;
 
 use bytes::Bytes;
@@ -12,6 +13,7 @@ use super::layout::{Kind, PartitionRow, Scope, successor};
 use super::partition_reader::{ListPage, PartitionReader};
 use super::renewals;
 use crate::lsm::database::{StateView, UserValue};
+use crate::type_config::GroupId;
 
 /// How many bytes the next rows of all partitions may hold together. A row above its share is dropped, and read
 /// again if it gets into the page.
@@ -41,34 +43,44 @@ pub struct MergedPage {
     pub parts: Vec<Option<ListPage>>,
 }
 
+/// All partitions of a store at one instant. Scans that share it flush once, and read each partition's row once.
+pub struct ScanView {
+    view: Box<dyn StateView>,
+    rows: BTreeMap<GroupId, (Scope, PartitionRow)>,
+}
+
 impl Scan<'_> {
     /// Stops at `limit` records or about `bytes_max` bytes of keys and values, but returns at least one.
     ///
     /// `includes` gets a reader's index and its split state in the view, and decides whether that partition is read.
-    /// All readers must belong to one store.
+    /// All readers must belong to the view's store.
     pub fn merged(
         self,
+        ScanView { view, rows }: &mut ScanView,
         readers: &[&PartitionReader],
         includes: impl Fn(usize, &SplitState) -> bool,
         limit: usize,
         bytes_max: usize,
     ) -> io::Result<MergedPage> {
         let mut page = MergedPage::default();
-        let Some(first) = readers.first() else { return Ok(page) };
-        let view = first.store.database.view()?;
+        let view = &**view;
+        for reader in readers {
+            if let Entry::Vacant(unread) = rows.entry(reader.shared.partition) {
+                unread.insert(reader.row_in(view)?);
+            }
+        }
         let mut included = Vec::with_capacity(readers.len());
         for (at, reader) in readers.iter().enumerate() {
-            debug_assert!(std::sync::Arc::ptr_eq(&reader.store, &first.store), "a view covers one store");
-            let (scope, row) = reader.row_in(&*view)?;
-            let part = Some(ListPage::at(&row)).filter(|part| includes(at, &part.split));
+            let (scope, row) = &rows[&reader.shared.partition];
+            let part = Some(ListPage::at(row)).filter(|part| includes(at, &part.split));
             if part.as_ref().is_some_and(|part| !part.split.is_waiting()) {
-                included.push((reader, scope, row));
+                included.push((reader, *scope, row));
             }
             page.parts.push(part);
         }
-        let rows = included.iter().map(|(_, scope, row)| self.rows(&*view, *scope, row));
+        let rows = included.iter().map(|(_, scope, row)| self.rows(view, *scope, row));
         let mut rows = rows.collect::<io::Result<Vec<_>>>()?;
-        let kept_bytes_max = LOOKAHEAD_BYTES_MAX / readers.len();
+        let kept_bytes_max = LOOKAHEAD_BYTES_MAX / readers.len().max(1);
         let mut next_of = |at: usize| -> io::Result<_> {
             let kept = |stored: UserValue| (stored.len() <= kept_bytes_max).then_some(stored);
             Ok(rows[at].next().transpose()?.map(|(key, stored)| Reverse((key, at, kept(stored)))))
@@ -126,6 +138,11 @@ impl Scan<'_> {
 }
 
 impl PartitionReader {
+    /// Everything that was committed to this reader's store.
+    pub fn scan_view(&self) -> io::Result<ScanView> {
+        Ok(ScanView { view: self.store.database.view()?, rows: BTreeMap::new() })
+    }
+
     /// [`Self::scan`] for the most common bounds.
     pub fn list_page(
         &self,
@@ -140,7 +157,8 @@ impl PartitionReader {
 
     /// [`Scan::merged`] for this partition alone.
     pub fn scan(&self, scan: Scan<'_>, limit: usize, bytes_max: usize) -> io::Result<ListPage> {
-        let MergedPage { records, more, mut parts } = scan.merged(&[self], |_, _| true, limit, bytes_max)?;
+        let MergedPage { records, more, mut parts } =
+            scan.merged(&mut self.scan_view()?, &[self], |_, _| true, limit, bytes_max)?;
         let part = parts.pop().flatten().ok_or_else(|| io::Error::other("the partition was not read"))?;
         Ok(ListPage { records, more, ..part })
     }

@@ -54,7 +54,7 @@ pub use exporter_positions::{EXPORTER_NAME_BYTES_MAX, EXPORTERS_MAX};
 pub use forget::forget_replica;
 pub use layout::DEADLINE_MARGIN_MS;
 pub use markers::MarkerWait;
-pub use merged_scan::{MergedPage, Scan};
+pub use merged_scan::{MergedPage, Scan, ScanView};
 pub use open::OpenStoreError;
 pub use partition_reader::{ChangesError, Deadline, ListPage, PartitionReader};
 pub use records_hasher::RecordsHasher;

@@ -190,6 +190,42 @@ async fn a_witness_confirms_a_read_only_with_the_leaders_vote_and_the_peers_proc
 }
 
 #[tokio::test(start_paused = true)]
+async fn each_list_of_a_frame_gets_its_own_page() {
+    let cluster = Cluster::start(3).await;
+    // The large one ends the lists that share a view.
+    for (key, bytes) in [("a", 1), ("b", 200 << 10), ("c", 1)] {
+        let put = BatchPut { key: key.into(), value: vec![0; bytes].into(), ..Default::default() };
+        cluster.write_command(0, &command(Operation::Put(put))).await;
+    }
+    // Every fifth is for a partition that does not exist. There are more than the broker has places for.
+    let prefix_of = |tag: u64| (tag % 5 < 4).then_some(["a", "b", "c"][tag as usize % 3]);
+    let list = |tag| pb::MergedList {
+        tag,
+        range: Some(pb::BrokerListRequest {
+            prefix: prefix_of(tag).unwrap_or_default().into(),
+            limit: 10,
+            bytes_max: 1 << 20,
+            stale: tag % 7 == 0,
+            ..Default::default()
+        }),
+        partitions: vec![pb::ListedPartition {
+            partition_id: prefix_of(tag).map_or(99, |_| PARTITION),
+            doublings: 0,
+        }],
+        ..Default::default()
+    };
+    let frame = pb::ListFrame { lists: (0..100).map(list).collect(), witness: None };
+    let mut pages = BrokerClient::new(cluster.channel(0)).lists(iter([frame])).await.unwrap().into_inner();
+    let mut keys = BTreeMap::new();
+    while let Some(pb::MergedPage { tag, page, .. }) = pages.message().await.unwrap() {
+        let records = page.unwrap_or_default().records;
+        assert!(keys.insert(tag, records.into_iter().map(|record| record.key).collect()).is_none());
+    }
+    let expected = (0..100).map(|tag| (tag, Vec::from_iter(prefix_of(tag).map(Bytes::from))));
+    assert_eq!(keys, expected.collect());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_watch_without_credit_blocks_no_other_and_misses_nothing() {
     use pb::tagged_watch::{Action, Close};
     let cluster = Cluster::start(3).await;

@@ -15,12 +15,13 @@ async fn partitions_merge_under_one_limit() {
     partitions[1].apply(&["put b 1", "put f 1"]).await;
     partitions[2].apply(&["put c 1"]).await;
     let readers = partitions.each_ref().map(|partition| &partition.reader);
+    let view = &mut readers[0].scan_view().unwrap();
     for limit in 1..=6 {
-        let page = Scan::default().merged(&readers, |_, _| true, limit, usize::MAX).unwrap();
+        let page = Scan::default().merged(view, &readers, |_, _| true, limit, usize::MAX).unwrap();
         assert_eq!((keys(&page).as_str(), page.more), (&"abcdef"[..limit], limit < 6));
     }
     let scan = Scan { after_key: b"a", before_key: b"e", ..Scan::default() };
-    let page = scan.merged(&readers, |at, _| at != 1, 10, usize::MAX).unwrap();
+    let page = scan.merged(view, &readers, |at, _| at != 1, 10, usize::MAX).unwrap();
     assert_eq!((keys(&page).as_str(), page.more), ("cd", false));
     let positions: Vec<_> = page.parts.iter().map(|part| Some(part.as_ref()?.position)).collect();
     let applied = |at: usize| Some(*readers[at].applied().borrow());
@@ -35,7 +36,8 @@ async fn a_row_beyond_the_lookahead_is_read_whole() {
     partitions[0].apply(&[&format!("put b {large}")]).await;
     partitions[1].apply(&["put a 1", "put c 1"]).await;
     let readers = partitions.each_ref().map(|partition| &partition.reader);
-    let page = Scan::default().merged(&readers, |_, _| true, 10, 1 << 20).unwrap();
+    let view = &mut readers[0].scan_view().unwrap();
+    let page = Scan::default().merged(view, &readers, |_, _| true, 10, 1 << 20).unwrap();
     assert_eq!((keys(&page).as_str(), page.more), ("ab", true));
     assert!(page.records[1].value == large);
 }
