@@ -20,6 +20,9 @@ impl Rpc for Lists {
     type Response = MergedPage;
     type ResponseFrame = MergedPage;
 
+    /// Each list is a call of its own. Those in one frame share the broker's confirmation, thread and view.
+    const BUSY_AT: Option<usize> = Some(4);
+
     fn bytes(list: &MergedList) -> usize {
         list.encoded_len()
     }
@@ -47,7 +50,7 @@ mod tests {
     use std::sync::Arc;
 
     use evenkeel_protocol::internal::v1::{BrokerListRequest, GroupVote, ListedPartition, Witness};
-    use futures::StreamExt;
+    use futures::{FutureExt, StreamExt};
     use tokio::time::Instant;
 
     use super::*;
@@ -59,6 +62,23 @@ mod tests {
         let partitions = vec![ListedPartition { partition_id, doublings: 0 }];
         let list = MergedList { range, partitions, ..Default::default() };
         stream.send(list, Origin::Exempt, Instant::now() + Duration::from_secs(9)).unwrap()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lists_for_a_busy_broker_share_a_frame_and_wait_only_briefly() {
+        let (stream, mut frames) = open::<Lists>();
+        let mut in_flight = Vec::new();
+        for _ in 0..4 {
+            in_flight.push(send(&stream, 1, false));
+            assert_eq!(frames.next().now_or_never().unwrap().unwrap().lists.len(), 1);
+        }
+        for _ in 0..3 {
+            in_flight.push(send(&stream, 1, false));
+            assert!(frames.next().now_or_never().is_none());
+        }
+        let began = Instant::now();
+        assert_eq!(frames.next().await.unwrap().lists.len(), 3);
+        assert!(began.elapsed() <= Duration::from_millis(3));
     }
 
     #[tokio::test]

@@ -32,6 +32,8 @@ const QUEUE_MAX: usize = 16_384;
 const FRAME_REQUESTS_MAX: usize = 512;
 /// …or this many bytes. The last request may exceed it, so that a single large one passes.
 const FRAME_BYTES_MAX: usize = 512 << 10;
+/// See [`Rpc::BUSY_AT`]. A request that is slow at the broker delays the others no longer than this.
+const LINGER_MAX: Duration = Duration::from_millis(2);
 
 /// The request and response types of a stream.
 pub(crate) trait Rpc {
@@ -39,6 +41,10 @@ pub(crate) trait Rpc {
     type Frame;
     type Response;
     type ResponseFrame;
+
+    /// With so many requests in flight, the next frame lingers until a response comes. That is for requests which
+    /// reach the gateway one by one, and would each get a frame.
+    const BUSY_AT: Option<usize> = None;
 
     /// How many bytes the request counts for in a frame.
     fn bytes(request: &Self::Request) -> usize;
@@ -148,6 +154,8 @@ pub(crate) struct Frames<X: Rpc> {
     limiter: Limiter<Addressed<X>>,
     /// Ends when the next sweep is due. It is polled only while requests wait for the window.
     sweep: Pin<Box<Sleep>>,
+    /// Ends [`LINGER_MAX`] after the frame that made the stream busy.
+    linger: Pin<Box<Sleep>>,
     waiting: Arc<Mutex<Waiting<X::Response>>>,
     /// Those of the broker in this process, if there is one.
     pub(crate) votes: Option<ReadVotes>,
@@ -165,7 +173,8 @@ pub(crate) fn open<X: Rpc>() -> (TaggedStream<X>, Frames<X>) {
     }));
     let stream = TaggedStream { queue: sender, waiting: Arc::clone(&waiting), next_tag: AtomicU64::new(1) };
     let (limiter, sweep) = (Limiter::new(Instant::now()), Box::pin(tokio::time::sleep(SWEEP_INTERVAL)));
-    (stream, Frames { queue: receiver, received: Vec::new(), limiter, sweep, waiting, votes: None })
+    let linger = Box::pin(tokio::time::sleep(Duration::ZERO));
+    (stream, Frames { queue: receiver, received: Vec::new(), limiter, sweep, linger, waiting, votes: None })
 }
 
 impl<X: Rpc> TaggedStream<X> {
@@ -262,6 +271,10 @@ impl<X: Rpc> Frames<X> {
         }
     }
 
+    fn is_busy(waiting: &Waiting<X::Response>) -> bool {
+        X::BUSY_AT.is_some_and(|busy_at| waiting.replies.len() >= busy_at)
+    }
+
     /// Moves new requests into the limiter. Returns `false` if none can come any more.
     fn receive(&mut self, cx: &mut Context<'_>) -> bool {
         while self.limiter.queued() < QUEUE_MAX {
@@ -296,6 +309,10 @@ impl<X: Rpc> Stream for Frames<X> {
             return Poll::Ready(None);
         }
         let had_queued = this.limiter.queued() > 0;
+        if had_queued && Self::is_busy(waiting) && this.linger.as_mut().poll(cx).is_pending() {
+            waiting.sender = Some(cx.waker().clone());
+            return Poll::Pending;
+        }
         let (mut frame, mut bytes) = (Vec::new(), 0);
         while frame.len() < FRAME_REQUESTS_MAX
             && bytes < FRAME_BYTES_MAX
@@ -307,6 +324,9 @@ impl<X: Rpc> Stream for Frames<X> {
             frame.push((tag, request, wait.until.saturating_duration_since(now)));
         }
         if !frame.is_empty() {
+            if Self::is_busy(waiting) {
+                this.linger.as_mut().reset(now + LINGER_MAX);
+            }
             let mut frame = X::frame(frame.into_iter());
             // Only now: a vote from before a request's arrival would prove nothing for that request.
             if let Some(votes) = &this.votes {
