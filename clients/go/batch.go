@@ -69,18 +69,16 @@ func wasLogged(err error) bool {
 	return err == nil || ok && slices.Contains([]string{"PRECONDITION_FAILED", "SUPERSEDED", "REQUEST_ID_REUSED"}, refusal.Reason)
 }
 
+// send keeps its frame small, because it is on the stack of every call that waits.
 func (b *batch) send(ctx context.Context) ([]Result, error) {
 	deadline := b.cluster.deadline(ctx, 0)
 	call := &call{method: v3.Records_Write_FullMethodName, isOrdinary: !takesLock(b.ops), deadline: deadline}
 	if !onlyReads(b.ops) {
 		call.doubt = &b.doubt
 	}
-	request := &v3.WriteRequest{Fence: b.fence}
-	for _, op := range b.ops {
-		if err := op.validate(); err != nil {
-			return nil, err
-		}
-		request.Operations = append(request.Operations, op.message())
+	request, err := b.request()
+	if err != nil {
+		return nil, err
 	}
 	if err := b.borrowID(ctx, deadline); err != nil {
 		return nil, err
@@ -91,6 +89,21 @@ func (b *batch) send(ctx context.Context) ([]Result, error) {
 	if err != nil {
 		return nil, err
 	}
+	return b.results(response)
+}
+
+func (b *batch) request() (*v3.WriteRequest, error) {
+	request := &v3.WriteRequest{Fence: b.fence}
+	for _, op := range b.ops {
+		if err := op.validate(); err != nil {
+			return nil, err
+		}
+		request.Operations = append(request.Operations, op.message())
+	}
+	return request, nil
+}
+
+func (b *batch) results(response *v3.WriteResponse) ([]Result, error) {
 	if len(response.Results) != len(b.ops) {
 		return nil, fmt.Errorf("%w: the gateway sent %d results for %d operations", ErrOutcomeUnknown, len(response.Results), len(b.ops))
 	}
