@@ -1,8 +1,8 @@
 //! One bidirectional stream to a broker: frames of requests go out, frames of responses come back, matched by
 //! tag. Writes, gets and lists have one each.
 //!
-//! A frame carries whatever is waiting when the connection is ready for more, up to a bound. So a
-//! lone request leaves at once, and a busy stream batches by itself. The HTTP/2 connection polls
+//! A frame carries whatever is waiting when the connection is ready for more, up to a bound. So a lone request
+//! leaves at once, and a busy stream batches by itself. Only lists [linger](Rpc::BUSY_AT). The HTTP/2 connection polls
 //! the frame stream directly: between a request's task and the socket there is one queue and no other task.
 //!
 //! Every request ends in exactly one way: with the broker's response, as *not sent* or *overdue* (it never
