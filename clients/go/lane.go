@@ -102,10 +102,13 @@ func (w *lane) isIsolated() bool {
 
 // take returns the requests of a stream's next message.
 func (w *lane) take(s *requestStream, now time.Duration) []*v3.StreamedRequest {
-	if s != w.current || w.isSilent(s) {
-		return s.take(nil, now)
+	switch {
+	case s == w.current && !w.isSilent(s):
+		return s.take(&w.queue, now)
+	case w.current == nil && s.identity == w.identity && slices.Index(w.streams, s) == 0:
+		return append(s.take(nil, now), s.takeEarlyGets(&w.queue, now)...)
 	}
-	return s.take(&w.queue, now)
+	return s.take(nil, now)
 }
 
 func (w *lane) enqueue(r *streamedRequest, now time.Duration) {
@@ -185,6 +188,7 @@ func (w *lane) received(s *requestStream, message *v3.StreamedResponses, now tim
 			other.overtakenAt = other.silence
 		}
 	}
+	s.claimEarlyGets(&w.queue)
 	wasOpen, waiting := s.isOpen, len(s.waiting)
 	if roundTrip := s.receive(message, now); roundTrip > 0 {
 		w.roundTrip = roundTrip

@@ -30,7 +30,7 @@ func newScene(t *testing.T) *scene {
 // openedScene has an open stream that has served a request.
 func openedScene(t *testing.T) (*scene, *requestStream) {
 	c := newScene(t)
-	c.get(time.Minute, 10)
+	c.put(time.Minute, 10)
 	s := c.accept(0)
 	c.expectTags(s, 1)
 	c.answer(s, 1)
@@ -49,8 +49,16 @@ func (c *scene) adopt(*requestStream) {}
 
 func (c *scene) declareSilent(s *requestStream) { c.silent = append(c.silent, s) }
 
-func (c *scene) get(timeout time.Duration, size int) *streamedRequest {
-	r := &streamedRequest{get: new(v1.GetRequest), size: size, began: c.now, deadline: c.now + timeout, done: make(chan struct{}, 1)}
+func (c *scene) put(timeout time.Duration, size int) *streamedRequest {
+	return c.begin(&streamedRequest{write: new(v3.WriteRequest), size: size}, timeout)
+}
+
+func (c *scene) get() *streamedRequest {
+	return c.begin(&streamedRequest{get: new(v1.GetRequest)}, time.Minute)
+}
+
+func (c *scene) begin(r *streamedRequest, timeout time.Duration) *streamedRequest {
+	r.began, r.deadline, r.done = c.now, c.now+timeout, make(chan struct{}, 1)
 	c.enqueue(r, c.now)
 	return r
 }
@@ -103,7 +111,7 @@ func (c *scene) expectOpened(indexes ...int32) {
 
 func TestARequestIsSentOnceWhileItsStreamShowsProgress(t *testing.T) {
 	c, s := openedScene(t)
-	c.get(time.Minute, 10)
+	c.put(time.Minute, 10)
 	c.expectTags(s, 2)
 	for range 50 {
 		c.pass(100 * time.Millisecond)
@@ -115,10 +123,10 @@ func TestARequestIsSentOnceWhileItsStreamShowsProgress(t *testing.T) {
 
 func TestASilentStreamKeepsItsRequestsUntilAnotherHasOpened(t *testing.T) {
 	c, s := openedScene(t)
-	sent := c.get(time.Minute, 10)
+	sent := c.put(time.Minute, 10)
 	c.expectTags(s, 2)
 	c.pass(silenceMin)
-	unsent := c.get(time.Minute, 10)
+	unsent := c.put(time.Minute, 10)
 	c.expectTags(s)
 	c.pass(silenceMin)
 	c.expectOpened(0, 1, 2, 0)
@@ -138,7 +146,7 @@ func TestASilentStreamKeepsItsRequestsUntilAnotherHasOpened(t *testing.T) {
 
 func TestARefusalByAnIsolatedGatewaySparesTheNextStreamANewConnection(t *testing.T) {
 	c, s := openedScene(t)
-	c.get(time.Minute, 10)
+	c.put(time.Minute, 10)
 	c.expectTags(s, 2)
 	c.pass(silenceMin)
 	c.ended(c.opened[1], &failure{code: codes.Unavailable, reason: "NO_LEADER", fromEvenkeel: true}, c.now)
@@ -152,7 +160,7 @@ func TestEachCallLearnsOfAFinalRefusalAtOnce(t *testing.T) {
 	c := newScene(t)
 	refusal := &failure{code: codes.Unauthenticated, reason: "UNKNOWN_TOKEN", fromEvenkeel: true}
 	for number := range 10 {
-		r := c.get(time.Minute, 10)
+		r := c.put(time.Minute, 10)
 		if len(c.opened) != number+1 {
 			t.Fatalf("%d calls have begun %d streams", number+1, len(c.opened))
 		}
@@ -165,7 +173,7 @@ func TestEachCallLearnsOfAFinalRefusalAtOnce(t *testing.T) {
 
 func TestNothingIsSentAgainIfBothStreamsRespondAfterAStall(t *testing.T) {
 	c, s := openedScene(t)
-	r := c.get(time.Minute, 10)
+	r := c.put(time.Minute, 10)
 	c.expectTags(s, 2)
 	c.pass(4 * time.Second)
 	next := c.accept(1)
@@ -181,7 +189,7 @@ func TestNothingIsSentAgainIfBothStreamsRespondAfterAStall(t *testing.T) {
 func TestImpatientCallersDoNotHideSilence(t *testing.T) {
 	c, s := openedScene(t)
 	for range silenceMin / laneTick {
-		r := c.get(time.Minute, 10)
+		r := c.put(time.Minute, 10)
 		c.take(s, c.now)
 		c.pass(laneTick)
 		c.abandon(r, c.now)
@@ -191,10 +199,10 @@ func TestImpatientCallersDoNotHideSilence(t *testing.T) {
 
 func TestAWithdrawalPrecedesLaterRequests(t *testing.T) {
 	c, s := openedScene(t)
-	sent := c.get(time.Minute, 10)
+	sent := c.put(time.Minute, 10)
 	c.expectTags(s, 2)
-	unsent := c.get(time.Minute, 10)
-	c.get(time.Minute, 10)
+	unsent := c.put(time.Minute, 10)
+	c.put(time.Minute, 10)
 	c.abandon(sent, c.now)
 	c.abandon(unsent, c.now)
 	c.expectTags(s, 2, 3)
@@ -208,7 +216,7 @@ func TestABacklogWaitsForTheWindowAndSkipsWhatIsTooLate(t *testing.T) {
 	c.received(s, &v3.StreamedResponses{Window: 2}, c.now)
 	var all []*streamedRequest
 	for _, timeout := range []time.Duration{60, 60, 1, 60, 1} {
-		all = append(all, c.get(timeout*time.Second, 10))
+		all = append(all, c.put(timeout*time.Second, 10))
 	}
 	c.expectTags(s, 2, 3)
 	c.expectTags(s)
@@ -226,7 +234,7 @@ func TestAnOutageDoesNotMakeTheBacklogTooLate(t *testing.T) {
 	c.received(s, &v3.StreamedResponses{Window: 1}, c.now)
 	var all []*streamedRequest
 	for range 3 {
-		all = append(all, c.get(15*time.Second, 10))
+		all = append(all, c.put(15*time.Second, 10))
 	}
 	c.expectTags(s, 2)
 	c.now += 10 * time.Second
@@ -239,9 +247,9 @@ func TestAnOutageDoesNotMakeTheBacklogTooLate(t *testing.T) {
 
 func TestAQueueOutlastsStreamsThatFailAndKeepsItsOrder(t *testing.T) {
 	c, s := openedScene(t)
-	first, second := c.get(time.Minute, 10), c.get(time.Minute, 10)
+	first, second := c.put(time.Minute, 10), c.put(time.Minute, 10)
 	c.expectTags(s, 2, 3)
-	third := c.get(time.Minute, 10)
+	third := c.put(time.Minute, 10)
 	for number := range 4 {
 		c.ended(c.opened[number], &failure{code: codes.Unavailable}, c.now)
 	}
@@ -260,7 +268,7 @@ func TestAnIdleStreamNeedsNoTicksAndTakesTheNextRequestWhileItsSuccessorOpens(t 
 		t.Error("an idle lane wants ticks")
 	}
 	c.now += time.Hour
-	c.get(time.Minute, 10)
+	c.put(time.Minute, 10)
 	c.expectOpened(0, 0)
 	c.expectTags(s, 2)
 	c.accept(1)
@@ -273,7 +281,7 @@ func TestAnIdleStreamNeedsNoTicksAndTakesTheNextRequestWhileItsSuccessorOpens(t 
 func TestTheEndOfAnIdleStreamIsNoReasonToLeaveItsGateway(t *testing.T) {
 	c, s := openedScene(t)
 	c.ended(s, &failure{code: codes.Unavailable}, c.now)
-	c.get(time.Minute, 10)
+	c.put(time.Minute, 10)
 	c.expectOpened(0, 0)
 }
 
@@ -287,5 +295,34 @@ func TestTheStreamChecksTheGatewayForSingleCalls(t *testing.T) {
 	c.pass(overtakenMax)
 	if !slices.Equal(c.silent, []*requestStream{s}) {
 		t.Errorf("%d gateways are silent", len(c.silent))
+	}
+}
+
+func TestGetsLeaveWithTheCheckAndWritesWaitForItsResponse(t *testing.T) {
+	c := newScene(t)
+	abandoned, early := c.get(), c.get()
+	c.put(time.Minute, 10)
+	c.get()
+	s := c.opened[0]
+	c.expectTags(s, checkTag, 1, 2)
+	c.expectTags(s)
+	c.abandon(abandoned, c.now)
+	c.answer(s, checkTag, 1, 2)
+	if early.response == nil || abandoned.response != nil {
+		t.Errorf("%+v, %+v", early, abandoned)
+	}
+	c.expectTags(s, 3, 4)
+}
+
+func TestAnEarlyGetTakesTheStreamThatOpensFirst(t *testing.T) {
+	c := newScene(t)
+	get := c.get()
+	c.expectTags(c.opened[0], checkTag, 1)
+	c.pass(silenceMin)
+	next := c.accept(1)
+	c.expectTags(next, 1)
+	c.answer(c.opened[0], checkTag, 1)
+	if get.stream != next || get.response != nil || get.wasLost {
+		t.Errorf("%+v", get)
 	}
 }

@@ -22,6 +22,8 @@ const (
 	emptyTimeoutMs = 1000
 	// The window of a gateway that names none.
 	windowDefault = 2048
+	// So many gets may leave before their stream is open, and has named its window.
+	earlyGetsMax = 16
 	// In a backlog, a request is sent only if it has this long left, plus three times what the last one took.
 	timeLeftMin = 250 * time.Millisecond
 )
@@ -45,6 +47,8 @@ type requestStream struct {
 	// waiting has the requests that were sent and whose callers still wait, by tag.
 	waiting map[uint64]*streamedRequest
 	lastTag uint64
+	// early has the gets that it has sent before it was open, in the order of their tags, which begin at 1.
+	early []*streamedRequest
 	// empties has the tags of the empty requests that the next message begins with.
 	empties []uint64
 	window  int
@@ -201,10 +205,44 @@ func (s *requestStream) send(r *streamedRequest, isAlone bool, now time.Duration
 	r.stream = s
 	r.tag = s.lastTag
 	r.sentAt = s.clock(now)
+	return r.encode(r.tag, isAlone, now)
+}
+
+// takeEarlyGets returns the gets at the front of the queue, to save them the round trip in which the stream opens.
+// They stay in the queue, so nothing changes for them if it is refused, or if another stream opens first.
+func (s *requestStream) takeEarlyGets(q *requestQueue, now time.Duration) (requests []*v3.StreamedRequest) {
+	if s.isOpen || s.lastTag > 0 {
+		return nil
+	}
+	for e := q.requests.Front(); e != nil && len(requests) < earlyGetsMax; e = e.Next() {
+		r := e.Value.(*streamedRequest)
+		if r.get == nil {
+			break
+		}
+		s.lastTag++
+		s.early = append(s.early, r)
+		requests = append(requests, r.encode(s.lastTag, q.requests.Len() == 1, now))
+	}
+	return requests
+}
+
+// claimEarlyGets makes the early gets that are still in the queue wait on this stream.
+func (s *requestStream) claimEarlyGets(q *requestQueue) {
+	for index, r := range s.early {
+		if r.queued != nil {
+			q.remove(r)
+			r.stream, r.tag, r.sentAt = s, uint64(index+1), 0
+			s.waiting[r.tag] = r
+		}
+	}
+	s.early = nil
+}
+
+func (r *streamedRequest) encode(tag uint64, isAlone bool, now time.Duration) *v3.StreamedRequest {
 	// The gateway should give up first, since only it can tell that nothing was written.
 	timeout := (r.deadline - now) / 10 * 9
 	return &v3.StreamedRequest{
-		Tag:        r.tag,
+		Tag:        tag,
 		TimeoutMs:  uint32(min(max(timeout, time.Millisecond), time.Hour).Milliseconds()),
 		Get:        r.get,
 		Operations: r.write.GetOperations(),

@@ -42,8 +42,14 @@ class Scene:
     def declare_silent(self, stream):
         self.silent.append(stream)
 
-    def get(self, timeout=60, size=10, **fields):
-        request = Request(GetRequest(**fields), size, self.now, self.now + timeout, lambda: None)
+    def put(self, timeout=60, size=10):
+        return self.begin(v3.WriteRequest(), timeout, size)
+
+    def get(self, **fields):
+        return self.begin(GetRequest(**fields), timeout=60, size=10)
+
+    def begin(self, body, timeout, size):
+        request = Request(body, size, self.now, self.now + timeout, lambda: None)
         self.lane.enqueue(request, self.now)
         return request
 
@@ -87,7 +93,7 @@ def scene():
 @pytest.fixture
 def stream(scene):
     """It has served a request."""
-    scene.get()
+    scene.put()
     stream = scene.accept(0)
     assert scene.tags(stream) == [1]
     scene.answer(stream, 1)
@@ -95,7 +101,7 @@ def stream(scene):
 
 
 def test_a_request_is_sent_once_while_its_stream_shows_progress(scene, stream):
-    scene.get()
+    scene.put()
     assert scene.tags(stream) == [2]
     for _ in range(50):
         scene.wait(100)
@@ -105,10 +111,10 @@ def test_a_request_is_sent_once_while_its_stream_shows_progress(scene, stream):
 
 
 def test_a_silent_stream_keeps_its_requests_until_another_has_opened(scene, stream):
-    sent = scene.get()
+    sent = scene.put()
     assert scene.tags(stream) == [2]
     scene.wait(SILENCE_MS)
-    unsent = scene.get()
+    unsent = scene.put()
     assert scene.tags(stream) == []
     scene.wait(SILENCE_MS)
     assert scene.gateways == [0, 1, 2, 0] and scene.on_new == [False, False, True, False] and not sent.was_lost
@@ -123,7 +129,7 @@ def test_a_silent_stream_keeps_its_requests_until_another_has_opened(scene, stre
 
 
 def test_nothing_is_sent_again_if_both_streams_respond_after_a_stall(scene, stream):
-    request = scene.get()
+    request = scene.put()
     assert scene.tags(stream) == [2]
     scene.wait(4000)
     following = scene.accept(1)
@@ -136,7 +142,7 @@ def test_nothing_is_sent_again_if_both_streams_respond_after_a_stall(scene, stre
 
 def test_impatient_callers_do_not_hide_silence(scene, stream):
     for _ in range(SILENCE_MS // TICK_MS):
-        request = scene.get()
+        request = scene.put()
         scene.take(stream)
         scene.wait(TICK_MS)
         scene.give_up(request)
@@ -144,18 +150,18 @@ def test_impatient_callers_do_not_hide_silence(scene, stream):
 
 
 def test_a_withdrawal_precedes_later_requests(scene, stream):
-    sent = scene.get()
+    sent = scene.put()
     assert scene.tags(stream) == [2]
-    unsent = scene.get()
-    scene.get()
+    unsent = scene.put()
+    scene.put()
     assert [scene.give_up(sent), scene.give_up(unsent)] == [UNANSWERED, UNSENT]
-    assert [(request.tag, request.HasField("get")) for request in scene.take(stream)] == [(2, False), (3, True)]
+    assert [(request.tag, request.HasField("request_id")) for request in scene.take(stream)] == [(2, False), (3, True)]
     assert (len(stream.waiting), len(scene.lane.queue.requests), scene.lane.queue.size) == (1, 0, 0)
 
 
 def test_a_backlog_waits_for_the_window_and_skips_what_is_too_late(scene, stream):
     scene.answer(stream, window=2)
-    requests = [scene.get(timeout) for timeout in (60, 60, 1, 60, 1)]
+    requests = [scene.put(timeout) for timeout in (60, 60, 1, 60, 1)]
     assert [scene.tags(stream), scene.tags(stream)] == [[2, 3], []]
     scene.now += 0.6
     scene.answer(stream, 2, 3, window=2)
@@ -166,7 +172,7 @@ def test_a_backlog_waits_for_the_window_and_skips_what_is_too_late(scene, stream
 
 def test_an_outage_does_not_make_the_backlog_too_late(scene, stream):
     scene.answer(stream, window=1)
-    requests = [scene.get(15) for _ in range(3)]
+    requests = [scene.put(15) for _ in range(3)]
     assert scene.tags(stream) == [2]
     scene.now += 10
     scene.answer(stream, 2, window=1)
@@ -175,7 +181,7 @@ def test_an_outage_does_not_make_the_backlog_too_late(scene, stream):
 
 def test_a_message_has_about_64_kib_and_most_of_its_requests_time(scene, stream):
     for _ in range(3):
-        scene.get(timeout=10, size=40 << 10)
+        scene.put(timeout=10, size=40 << 10)
     assert [[request.timeout_ms for request in scene.take(stream)] for _ in range(2)] == [[9000, 9000], [9000]]
 
 
@@ -186,14 +192,14 @@ def test_only_a_lone_first_try_may_get_a_response_of_any_size(scene, stream):
     assert [request.any_size for request in scene.take(stream)] == [False]
     scene.lane.received(stream, v3.StreamedResponses(responses=[{"tag": second.tag, "too_large": True}]), scene.now)
     scene.lane.ended(stream, DISCONNECTED, scene.now)
-    assert [request.any_size for request in scene.take(scene.accept(1))] == [False]
+    assert [request.any_size for request in scene.take(scene.opened[1])] == [False, False], "the check and the get"
     assert second.outcome is TOO_LARGE and not lone.is_done
 
 
 def test_a_queue_outlasts_streams_that_fail_and_keeps_its_order(scene, stream):
-    requests = [scene.get(), scene.get()]
+    requests = [scene.put(), scene.put()]
     assert scene.tags(stream) == [2, 3]
-    requests.append(scene.get())
+    requests.append(scene.put())
     for number in range(4):
         scene.lane.ended(scene.opened[number], DISCONNECTED, scene.now)
     assert scene.gateways == [0, 1, 2, 0]
@@ -203,7 +209,7 @@ def test_a_queue_outlasts_streams_that_fail_and_keeps_its_order(scene, stream):
 
 
 def test_a_sent_request_is_in_doubt_even_if_evenkeel_has_ended_the_stream(scene, stream):
-    request = scene.get()
+    request = scene.put()
     scene.take(stream)
     scene.lane.ended(stream, Status(Code.UNAVAILABLE, "stopping", "STOPPING"), scene.now)
     assert request.was_lost and not request.is_done
@@ -218,7 +224,7 @@ def test_a_sent_request_is_in_doubt_even_if_evenkeel_has_ended_the_stream(scene,
     ],
 )
 def test_only_a_final_refusal_or_tls_ends_the_waiting_calls(scene, status, is_about_tls, is_passed_on):
-    request = scene.get()
+    request = scene.put()
     scene.lane.ended(scene.opened[0], status, scene.now, is_about_tls=is_about_tls)
     assert request.is_done == is_passed_on
     assert scene.give_up(request).message == status.message and request.outcome.did_nothing
@@ -226,22 +232,22 @@ def test_only_a_final_refusal_or_tls_ends_the_waiting_calls(scene, status, is_ab
 
 def test_each_call_learns_of_a_final_refusal_at_once(scene):
     for number in range(10):
-        request = scene.get()
+        request = scene.put()
         scene.lane.ended(scene.opened[number], Status(Code.UNAUTHENTICATED, "no", "UNKNOWN_TOKEN"), scene.now)
         assert request.outcome.reason == "UNKNOWN_TOKEN"
 
 
 def test_only_stale_gets_leave_the_queue_at_an_isolated_gateway(scene):
-    before = [scene.get(), scene.get(consistency=CONSISTENCY_STALE)]
+    before = [scene.put(), scene.get(consistency=CONSISTENCY_STALE)]
     scene.lane.ended(scene.opened[0], ISOLATED, scene.now)
-    after = [scene.get(), scene.get(consistency=CONSISTENCY_STALE)]
+    after = [scene.put(), scene.get(consistency=CONSISTENCY_STALE)]
     assert [(request.is_done, request.outcome) for request in before + after] == [(False, None), (True, None)] * 2
 
 
 def test_an_idle_stream_needs_no_ticks_and_takes_the_next_request_while_its_successor_opens(scene, stream):
     assert not scene.lane.tick(scene.now)
     scene.now += 3600
-    scene.get()
+    scene.put()
     assert scene.gateways == [0, 0] and scene.tags(stream) == [2]
     scene.accept(1)
     scene.answer(stream, 2)
@@ -250,24 +256,24 @@ def test_an_idle_stream_needs_no_ticks_and_takes_the_next_request_while_its_succ
 
 def test_the_end_of_an_idle_stream_is_no_reason_to_leave_its_gateway(scene, stream):
     scene.lane.ended(stream, DISCONNECTED, scene.now)
-    scene.get()
+    scene.put()
     assert scene.gateways == [0, 0]
 
 
 def test_new_credentials_get_a_new_stream(scene, stream):
     scene.lane.identity = "new"
-    scene.get()
+    scene.put()
     assert scene.tags(stream) == [] and scene.tags(scene.accept(1)) == [1]
 
 
 def test_a_lane_for_calls_that_were_turned_away_moves_no_other():
     scene = Scene(offset=1)
-    scene.get()
+    scene.put()
     assert scene.accept(0).gateway == 1 and scene.choice.current == 0
 
 
 def test_forks_in_a_row_neither_leave_the_gateway_nor_pause(scene, stream):
-    scene.get()
+    scene.put()
     for number in range(5):
         scene.lane.interrupted(scene.opened[number], scene.now)
     assert scene.gateways == [0] * 6
@@ -281,3 +287,24 @@ def test_the_stream_checks_the_gateway_for_single_calls(scene, stream):
     scene.accept(1)
     scene.wait(OVERTAKEN_MS)
     assert scene.silent == [stream]
+
+
+def test_gets_leave_with_the_check_and_writes_wait_for_its_response(scene):
+    abandoned, early, _, _ = scene.get(), scene.get(), scene.put(), scene.get()
+    stream = scene.opened[0]
+    assert scene.tags(stream) == [CHECK_TAG, 1, 2]
+    assert scene.tags(stream) == []
+    scene.give_up(abandoned)
+    scene.answer(stream, CHECK_TAG, 1, 2)
+    assert early.is_answered and not abandoned.is_answered
+    assert scene.tags(stream) == [3, 4]
+
+
+def test_an_early_get_takes_the_stream_that_opens_first(scene):
+    get = scene.get()
+    assert scene.tags(scene.opened[0]) == [CHECK_TAG, 1]
+    scene.wait(SILENCE_MS)
+    following = scene.accept(1)
+    assert scene.tags(following) == [1]
+    scene.answer(scene.opened[0], CHECK_TAG, 1)
+    assert get.stream is following and not get.is_done and not get.was_lost

@@ -23,6 +23,8 @@ const EMPTY_TIMEOUT_MS: u32 = 1_000;
 const TIMEOUT_MS_MAX: u128 = 3_600_000;
 /// The window of a gateway that names none.
 const WINDOW_DEFAULT: usize = 2_048;
+/// So many gets may leave before their stream is open, and has named its window.
+const EARLY_GETS_MAX: usize = 16;
 /// In a backlog, a request is sent only if it has this long left, plus three times what the last one took.
 const TIME_LEFT_MIN: Duration = Duration::from_millis(250);
 /// A stream's clock counts at most this much between two messages.
@@ -113,6 +115,14 @@ impl Request {
         self.deadline - now < ((self.deadline - self.began) / 4 * 3).min(TIME_LEFT_MIN + 3 * latency)
     }
 
+    fn encode(&self, tag: u64, is_alone: bool, now: Instant) -> StreamedRequest {
+        // The gateway should give up first, since only it can tell that nothing was written.
+        let timeout_ms = ((self.deadline - now) / 10 * 9).as_millis().clamp(1, TIMEOUT_MS_MAX) as u32;
+        // On a slow link, a large response looks like silence. So it gets one try.
+        let any_size = is_alone && !self.was_lost;
+        StreamedRequest { tag, timeout_ms, any_size, ..StreamedRequest::clone(&self.message) }
+    }
+
     pub(crate) fn end(self, exit: Exit) {
         let was_lost = self.was_lost || matches!(exit, Exit::Unanswered);
         // The caller may have stopped waiting for it.
@@ -180,6 +190,8 @@ pub(crate) struct RequestStream {
     pub(crate) overtaken_at: Option<Duration>,
     /// The requests that were sent and whose callers still wait, by tag.
     waiting: BTreeMap<u64, Request>,
+    /// The tags of the gets that it has sent before it was open.
+    early: Vec<u64>,
     /// The tags of the empty requests that the next message begins with.
     empties: VecDeque<u64>,
     window: usize,
@@ -206,6 +218,7 @@ impl RequestStream {
             silence: Duration::ZERO,
             overtaken_at: None,
             waiting: BTreeMap::new(),
+            early: Vec::new(),
             empties: VecDeque::from([CHECK_TAG]),
             window: 0,
             latency: Duration::ZERO,
@@ -281,14 +294,34 @@ impl RequestStream {
         self.note_asked(now);
         request.sent_at = self.clock(now);
         request.sends += 1;
-        // The gateway should give up first, since only it can tell that nothing was written.
-        let timeout_ms = ((request.deadline - now) / 10 * 9).as_millis().clamp(1, TIMEOUT_MS_MAX) as u32;
-        // On a slow link, a large response looks like silence. So it gets one try.
-        let any_size = is_alone && !request.was_lost;
-        let message =
-            StreamedRequest { tag, timeout_ms, any_size, ..StreamedRequest::clone(&request.message) };
+        let message = request.encode(tag, is_alone, now);
         self.waiting.insert(tag, request);
         message
+    }
+
+    /// The gets at the front of the queue, to save them the round trip in which the stream opens. They stay in the queue,
+    /// so nothing changes for them if it is refused, or if another stream opens first.
+    pub(crate) fn take_early_gets(&mut self, queue: &Queue, now: Instant) -> Vec<StreamedRequest> {
+        if self.is_open || !self.early.is_empty() {
+            return Vec::new();
+        }
+        let is_alone = queue.requests.len() == 1;
+        let gets = queue.requests.iter().take_while(|(_, request)| request.message.get.is_some());
+        let gets: Vec<_> =
+            gets.take(EARLY_GETS_MAX).map(|(tag, get)| get.encode(*tag, is_alone, now)).collect();
+        self.early = gets.iter().map(|get| get.tag).collect();
+        gets
+    }
+
+    /// Makes the early gets that are still in the queue wait on this stream.
+    pub(crate) fn claim_early_gets(&mut self, queue: &mut Queue) {
+        for tag in std::mem::take(&mut self.early) {
+            if let Some(mut get) = queue.remove(tag) {
+                get.sent_at = Duration::ZERO;
+                get.sends += 1;
+                self.waiting.insert(tag, get);
+            }
+        }
     }
 
     /// Hands a message's responses to their callers. Returns the round trip, if the message shows it.

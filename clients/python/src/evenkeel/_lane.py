@@ -121,7 +121,12 @@ class Lane:
 
     def take(self, stream: RequestStream, now: float) -> v3.StreamedRequests | None:
         """A stream's next message."""
-        return stream.take(self.queue if stream is self.current and not self._is_silent(stream) else None, now)
+        if stream is self.current and not self._is_silent(stream):
+            return stream.take(self.queue, now)
+        message = stream.take(None, now)
+        if message and not self.current and stream.identity == self.identity and self.streams[:1] == [stream]:
+            stream.add_early_gets(self.queue, message, now)
+        return message
 
     def has_work_for(self, stream: RequestStream) -> bool:
         return bool(stream.waiting or (self.queue.requests and (stream is self.current or not stream.is_open)))
@@ -136,6 +141,7 @@ class Lane:
         for other in self.streams:
             if other is not stream and self._awaits_proof(other):
                 other.overtaken_at_ms = other.silence_ms
+        stream.claim_early_gets(self.queue)
         was_open = stream.is_open
         waiting = len(stream.waiting)
         if round_trip := stream.receive(message, now):

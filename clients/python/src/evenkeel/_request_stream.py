@@ -4,6 +4,7 @@ import math
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import islice, takewhile
 
 from evenkeel._status import DISCONNECTED, TOO_LARGE, Status
 from evenkeel.v1.records_pb2 import CONSISTENCY_STALE, GetRequest
@@ -18,6 +19,8 @@ ENVELOPE_BYTES = 16
 _EMPTY_TIMEOUT_MS = 1000
 # The window of a gateway that names none.
 _WINDOW_DEFAULT = 2048
+# So many gets may leave before their stream is open, and has named its window.
+_EARLY_GETS_MAX = 16
 # In a backlog, a request is sent only if it has this long left, plus three times what the last one took.
 _SECONDS_LEFT_MIN = 0.25
 # A stream's clock counts at most this much between two messages.
@@ -59,6 +62,22 @@ class Request:
     @property
     def is_stale(self) -> bool:
         return isinstance(self.body, GetRequest) and self.body.consistency == CONSISTENCY_STALE
+
+    def encode(self, tag: int, message: v3.StreamedRequests, now: float, *, is_alone: bool) -> None:
+        sent = message.requests.add()
+        sent.tag = tag
+        # The gateway should give up first, since only it can tell that nothing was written.
+        sent.timeout_ms = max(int((self.deadline - now) * 900), 1)
+        # On a slow link, a large response looks like silence. So it gets one try.
+        if is_alone and not self.was_lost:
+            sent.any_size = True
+        if isinstance(body := self.body, GetRequest):
+            sent.get.CopyFrom(body)
+            return
+        sent.operations.extend(body.operations)
+        sent.request_id.CopyFrom(body.request_id)
+        if body.HasField("fence"):
+            sent.fence.CopyFrom(body.fence)
 
     def finish(self, outcome: Outcome, gateway: int | None = None) -> None:
         self.outcome = outcome
@@ -125,6 +144,8 @@ class RequestStream:
         # The requests that were sent and whose callers still wait, by tag and in that order.
         self.waiting: dict[int, Request] = {}
         self._last_tag = CHECK_TAG
+        # The gets that it has sent before it was open, by tag.
+        self._early: dict[int, Request] = {}
         # The tags of the empty requests with which the next message begins.
         self._empty_tags = deque([CHECK_TAG])
         self._window = _WINDOW_DEFAULT
@@ -184,6 +205,28 @@ class RequestStream:
         self._is_sender_idle = not size
         return message if size else None
 
+    def add_early_gets(self, queue: RequestQueue, message: v3.StreamedRequests, now: float) -> None:
+        """Adds the gets at the front of the queue, to save them the round trip in which the stream opens.
+
+        They stay in the queue, so nothing changes for them if it is refused, or if another stream opens first.
+        """
+        if self.is_open or self._early:
+            return
+        gets = takewhile(lambda request: isinstance(request.body, GetRequest), queue.requests)
+        for get in islice(gets, _EARLY_GETS_MAX):
+            self._last_tag += 1
+            self._early[self._last_tag] = get
+            get.encode(self._last_tag, message, now, is_alone=len(queue.requests) == 1)
+
+    def claim_early_gets(self, queue: RequestQueue) -> None:
+        """Makes the early gets that are still in the queue wait on this stream."""
+        for tag, get in self._early.items():
+            if get in queue.requests:
+                queue.remove(get)
+                get.stream, get.tag, get.sent_at = self, tag, 0
+                self.waiting[tag] = get
+        self._early.clear()
+
     def receive(self, message: v3.StreamedResponses, now: float) -> float | None:
         """Hands the responses to their callers. Returns the round trip, if the message shows that."""
         round_trip = now - self._asked_at if self._asked_at is not None and self._was_idle else None
@@ -217,20 +260,7 @@ class RequestStream:
         request.stream = self
         request.tag = self._last_tag
         request.sent_at = self._clock(now)
-        sent = message.requests.add()
-        sent.tag = request.tag
-        # The gateway should give up first, since only it can tell that nothing was written.
-        sent.timeout_ms = int((request.deadline - now) * 900) or 1
-        # On a slow link, a large response looks like silence. So it gets one try.
-        if is_alone and not request.was_lost:
-            sent.any_size = True
-        if isinstance(body := request.body, GetRequest):
-            sent.get.CopyFrom(body)
-            return
-        sent.operations.extend(body.operations)
-        sent.request_id.CopyFrom(body.request_id)
-        if body.HasField("fence"):
-            sent.fence.CopyFrom(body.fence)
+        request.encode(request.tag, message, now, is_alone=is_alone)
 
 
 def _outcome(response: v3.StreamedResponse) -> Outcome:

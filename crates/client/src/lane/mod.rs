@@ -182,7 +182,12 @@ impl<E: Effects> Lane<E> {
     pub(crate) fn take(&mut self, id: StreamId, now: Instant) -> Option<Vec<StreamedRequest>> {
         let index = self.index_of(id)?;
         let takes_new = self.serving().is_some_and(|stream| stream.id == id);
-        Some(self.streams[index].take(takes_new.then_some(&mut self.queue), now))
+        let stream = &mut self.streams[index];
+        let mut requests = stream.take(takes_new.then_some(&mut self.queue), now);
+        if self.current.is_none() && index == 0 && stream.identity == self.effects.identity() {
+            requests.extend(stream.take_early_gets(&self.queue, now));
+        }
+        Some(requests)
     }
 
     /// Opens the successor of a stream at once. Behind a proxy, that may lead to another gateway.
@@ -259,6 +264,7 @@ impl<E: Effects> Lane<E> {
             other.overtaken_at.get_or_insert(other.silence);
         }
         let stream = &mut self.streams[index];
+        stream.claim_early_gets(&mut self.queue);
         let (was_open, in_flight) = (stream.is_open, stream.in_flight());
         self.round_trip = stream.receive(message, now).unwrap_or(self.round_trip);
         if stream.in_flight() < in_flight {
@@ -401,8 +407,8 @@ impl<E: Effects> Lane<E> {
         }
         if stream.owes() {
             // The oldest has the connection on which single calls wait, so it stays until it is overtaken.
-            let is_witness = self.singles > 0 && self.index_of(stream.id) == Some(0);
-            return !is_witness && stream.silence >= self.silence_bound() + USELESS_SILENCE_MAX;
+            let is_awaited = self.singles > 0 && self.index_of(stream.id) == Some(0);
+            return !is_awaited && stream.silence >= self.silence_bound() + USELESS_SILENCE_MAX;
         }
         self.current != Some(stream.id)
     }

@@ -76,19 +76,22 @@ impl Scene {
     /// The stream 1 is open, and has served the request 1.
     fn opened() -> Self {
         let mut scene = Self::new();
-        scene.get();
+        scene.put();
         scene.accept(1);
         assert_eq!(scene.tags(1), [1]);
         scene.answer(1, &[1]);
         scene
     }
 
-    fn get(&mut self) -> u64 {
-        self.get_with(MINUTE, Consistency::Linearizable)
+    fn put(&mut self) -> u64 {
+        self.begin(MINUTE, None)
     }
 
-    fn get_with(&mut self, timeout: Duration, consistency: Consistency) -> u64 {
-        let get = Some(GetRequest { consistency: consistency.into(), ..Default::default() });
+    fn get(&mut self, consistency: Consistency) -> u64 {
+        self.begin(MINUTE, Some(GetRequest { consistency: consistency.into(), ..Default::default() }))
+    }
+
+    fn begin(&mut self, timeout: Duration, get: Option<GetRequest>) -> u64 {
         let message = Arc::new(StreamedRequest { get, ..Default::default() });
         let (request, outcome) = Request::new(message, 10, self.now, self.now + timeout);
         self.outcomes.push(outcome);
@@ -141,7 +144,7 @@ impl Scene {
 #[test]
 fn a_request_is_sent_once_while_its_stream_shows_progress() {
     let mut scene = Scene::opened();
-    scene.get();
+    scene.put();
     assert_eq!(scene.tags(1), [2]);
     for _ in 0..50 {
         scene.pass(2 * TICK);
@@ -154,10 +157,10 @@ fn a_request_is_sent_once_while_its_stream_shows_progress() {
 #[test]
 fn a_silent_stream_keeps_its_requests_until_another_has_opened() {
     let mut scene = Scene::opened();
-    let sent = scene.get();
+    let sent = scene.put();
     assert_eq!(scene.tags(1), [sent]);
     scene.pass(SILENCE_MIN);
-    let unsent = scene.get();
+    let unsent = scene.put();
     assert_eq!(scene.tags(1), NOTHING);
     scene.pass(SILENCE_MIN);
     assert_eq!(scene.lane.effects.opened, [0, 1, 2, 0]);
@@ -176,7 +179,7 @@ fn a_silent_stream_keeps_its_requests_until_another_has_opened() {
 #[test]
 fn nothing_is_sent_again_if_both_streams_respond_after_a_stall() {
     let mut scene = Scene::opened();
-    let tag = scene.get();
+    let tag = scene.put();
     assert_eq!(scene.tags(1), [tag]);
     scene.pass(Duration::from_secs(4));
     scene.accept(2);
@@ -191,7 +194,7 @@ fn nothing_is_sent_again_if_both_streams_respond_after_a_stall() {
 fn impatient_callers_do_not_hide_silence() {
     let mut scene = Scene::opened();
     for _ in 0..SILENCE_MIN.as_millis() / TICK.as_millis() {
-        let tag = scene.get();
+        let tag = scene.put();
         scene.tags(1);
         scene.pass(TICK);
         scene.give_up(tag);
@@ -202,9 +205,9 @@ fn impatient_callers_do_not_hide_silence() {
 #[test]
 fn a_withdrawal_precedes_later_requests() {
     let mut scene = Scene::opened();
-    let sent = scene.get();
+    let sent = scene.put();
     assert_eq!(scene.tags(1), [sent]);
-    let (unsent, later) = (scene.get(), scene.get());
+    let (unsent, later) = (scene.put(), scene.put());
     assert_eq!([sent, unsent].map(|tag| scene.give_up(tag)), [(1, true), (0, false)]);
     assert_eq!(scene.tags(1), [sent, later]);
     assert!(scene.lane.streams[0].in_flight() == 1 && scene.lane.queue.is_empty());
@@ -215,7 +218,7 @@ fn a_backlog_waits_for_the_window_and_skips_what_is_too_late() {
     let mut scene = Scene::opened();
     scene.answer_with_window(1, &[], 2);
     for seconds in [60, 60, 1, 60, 1] {
-        scene.get_with(Duration::from_secs(seconds), Consistency::Linearizable);
+        scene.begin(Duration::from_secs(seconds), None);
     }
     assert_eq!(scene.tags(1), [2, 3]);
     assert_eq!(scene.tags(1), NOTHING);
@@ -232,7 +235,7 @@ fn an_outage_does_not_make_the_backlog_too_late() {
     let mut scene = Scene::opened();
     scene.answer_with_window(1, &[], 1);
     for _ in 0..3 {
-        scene.get_with(Duration::from_secs(15), Consistency::Linearizable);
+        scene.begin(Duration::from_secs(15), None);
     }
     assert_eq!(scene.tags(1), [2]);
     scene.now += Duration::from_secs(10);
@@ -243,9 +246,9 @@ fn an_outage_does_not_make_the_backlog_too_late() {
 #[test]
 fn a_queue_outlasts_streams_that_fail_and_keeps_its_order() {
     let mut scene = Scene::opened();
-    let sent = [scene.get(), scene.get()];
+    let sent = [scene.put(), scene.put()];
     assert_eq!(scene.tags(1), sent);
-    scene.get();
+    scene.put();
     for stream in 1..=4 {
         scene.end(stream, Status::unavailable("connection refused"));
     }
@@ -263,7 +266,7 @@ fn only_a_gateways_own_end_rules_out_its_unanswered_requests() {
         (Status::unavailable("a proxy"), true),
     ] {
         let mut scene = Scene::opened();
-        let tag = scene.get();
+        let tag = scene.put();
         scene.tags(1);
         scene.end(1, status);
         assert_eq!(scene.give_up(tag), (1, is_in_doubt));
@@ -275,7 +278,7 @@ fn an_idle_stream_needs_no_ticks_and_takes_the_next_request_while_its_successor_
     let mut scene = Scene::opened();
     assert!(!scene.lane.tick(scene.now));
     scene.now += Duration::from_hours(1);
-    let tag = scene.get();
+    let tag = scene.put();
     assert_eq!(scene.lane.effects.opened, [0, 0]);
     assert_eq!(scene.tags(1), [tag]);
     scene.accept(2);
@@ -288,7 +291,7 @@ fn an_idle_stream_needs_no_ticks_and_takes_the_next_request_while_its_successor_
 fn the_end_of_an_idle_stream_is_no_reason_to_leave_its_gateway() {
     let mut scene = Scene::opened();
     scene.end(1, Status::unavailable("reset"));
-    scene.get();
+    scene.put();
     assert_eq!(scene.lane.effects.opened, [0, 0]);
 }
 
@@ -307,9 +310,9 @@ fn the_stream_checks_the_gateway_for_single_calls() {
 #[test]
 fn only_stale_gets_become_calls_at_an_isolated_gateway() {
     let mut scene = Scene::new();
-    let (other, earlier) = (scene.get(), scene.get_with(MINUTE, Consistency::Stale));
+    let (other, earlier) = (scene.put(), scene.get(Consistency::Stale));
     scene.end(1, status_with(Code::Unavailable, "NO_LEADER"));
-    let later = scene.get_with(MINUTE, Consistency::Stale);
+    let later = scene.get(Consistency::Stale);
     for tag in [earlier, later] {
         assert!(matches!(scene.outcome(tag).unwrap().exit, Exit::NeedsCall));
     }
@@ -319,7 +322,7 @@ fn only_stale_gets_become_calls_at_an_isolated_gateway() {
 #[test]
 fn a_refusal_by_an_isolated_gateway_spares_the_next_stream_a_new_connection() {
     let mut scene = Scene::opened();
-    scene.get();
+    scene.put();
     scene.tags(1);
     scene.pass(SILENCE_MIN);
     scene.end(2, status_with(Code::Unavailable, "NO_LEADER"));
@@ -333,7 +336,7 @@ fn a_refusal_by_an_isolated_gateway_spares_the_next_stream_a_new_connection() {
 #[test]
 fn a_final_refusal_ends_the_queue_unless_the_credentials_have_changed() {
     let mut scene = Scene::new();
-    let tag = scene.get();
+    let tag = scene.put();
     scene.lane.effects.identity.token = Some("Bearer new".parse().unwrap());
     scene.end(1, status_with(Code::Unauthenticated, "UNKNOWN_TOKEN"));
     assert!(scene.outcome(tag).is_none());
@@ -345,7 +348,7 @@ fn a_final_refusal_ends_the_queue_unless_the_credentials_have_changed() {
 fn each_call_learns_of_a_final_refusal_at_once() {
     let mut scene = Scene::new();
     for stream in 1..=10 {
-        let tag = scene.get();
+        let tag = scene.put();
         scene.end(stream, status_with(Code::Unauthenticated, "UNKNOWN_TOKEN"));
         assert!(matches!(scene.outcome(tag).unwrap().exit, Exit::NoStream(_)));
     }
@@ -357,11 +360,39 @@ fn only_a_lone_get_that_was_not_lost_may_have_any_size() {
     let any_sizes = |scene: &mut Scene, stream| -> Vec<bool> {
         scene.lane.take(stream, scene.now).unwrap().iter().map(|request| request.any_size).collect()
     };
-    scene.get();
+    scene.get(Consistency::Linearizable);
     assert_eq!(any_sizes(&mut scene, 1), [true]);
     scene.end(1, Status::unavailable("a proxy"));
+    assert_eq!(any_sizes(&mut scene, 2), [false, false], "the check and the get");
+    scene.answer(2, &[CHECK_TAG]);
+    scene.get(Consistency::Linearizable);
+    assert_eq!(any_sizes(&mut scene, 2), [false]);
+}
+
+#[test]
+fn gets_leave_with_the_check_and_writes_wait_for_its_response() {
+    let mut scene = Scene::new();
+    let [abandoned, early] = [(); 2].map(|()| scene.get(Consistency::Linearizable));
+    let later = [scene.put(), scene.get(Consistency::Linearizable)];
+    assert_eq!(scene.tags(1), [CHECK_TAG, abandoned, early]);
+    assert_eq!(scene.tags(1), NOTHING);
+    scene.lane.abandon(abandoned, scene.now);
+    scene.answer(1, &[CHECK_TAG, abandoned, early]);
+    assert!(matches!(scene.outcome(abandoned).unwrap().exit, Exit::Silence));
+    assert!(matches!(scene.outcome(early).unwrap(), Outcome { exit: Exit::Response { .. }, sends: 1, .. }));
+    assert_eq!(scene.tags(1), later);
+}
+
+#[test]
+fn an_early_get_takes_the_stream_that_opens_first() {
+    let mut scene = Scene::new();
+    let get = scene.get(Consistency::Linearizable);
+    assert_eq!(scene.tags(1), [CHECK_TAG, get]);
+    scene.pass(SILENCE_MIN);
     scene.accept(2);
-    assert_eq!(any_sizes(&mut scene, 2), [false]);
-    scene.get();
-    assert_eq!(any_sizes(&mut scene, 2), [false]);
+    assert_eq!(scene.tags(2), [get]);
+    scene.answer(1, &[CHECK_TAG, get]);
+    assert!(scene.outcome(get).is_none());
+    scene.answer(2, &[get]);
+    assert!(!scene.outcome(get).unwrap().was_lost);
 }

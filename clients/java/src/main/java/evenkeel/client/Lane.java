@@ -145,7 +145,14 @@ final class Lane {
 
   /** Returns the requests of a stream's next message. What stays in the queue is unsent. */
   List<StreamedRequest> take(RequestStream stream, long now) {
-    return stream.take(queue, stream.equals(current) && !isSilent(stream), now);
+    List<StreamedRequest> message =
+        stream.take(queue, stream.equals(current) && !isSilent(stream), now);
+    if (current == null
+        && streams.indexOf(stream) == 0
+        && stream.identity.equals(effects.identity())) {
+      stream.addEarlyGets(queue, message, now);
+    }
+    return message;
   }
 
   /** Takes a message of a stream. Returns the requests that it has answered. */
@@ -161,6 +168,7 @@ final class Lane {
     if (stream.measuresRoundTrip()) {
       roundTrip = now - stream.askedAt();
     }
+    stream.claimEarlyGets(queue);
     boolean wasOpen = stream.isOpen;
     List<Request> answered = stream.receive(message, now);
     if (!answered.isEmpty()) {
@@ -329,8 +337,8 @@ final class Lane {
     if (stream.owes()) {
       // The oldest has the connection on which single calls wait, so it stays until it is
       // overtaken.
-      boolean isWitness = singleCalls > 0 && stream.equals(streams.getFirst());
-      return !isWitness && stream.silence >= silenceBound() + USELESS_SILENCE_MILLIS_MAX;
+      boolean isAwaited = singleCalls > 0 && stream.equals(streams.getFirst());
+      return !isAwaited && stream.silence >= silenceBound() + USELESS_SILENCE_MILLIS_MAX;
     }
     return !stream.equals(current);
   }

@@ -19,6 +19,7 @@ final class Request {
   /** About what it adds to a message. */
   final int bytes;
 
+  final boolean isGet;
   final boolean isStale;
   final long deadline;
 
@@ -45,18 +46,18 @@ final class Request {
   private final Supplier<MessageLite> message;
   private final long began;
 
-  /** The message is that of the single call. It is asked for only once a stream takes it. */
-  Request(Supplier<MessageLite> message, int bytes, boolean isStale, long began, long deadline) {
+  /**
+   * @param single the request of the single call, without a write's id
+   * @param message the same with that id. It is asked for only once a stream takes it.
+   */
+  Request(MessageLite single, Supplier<MessageLite> message, int bytes, long began, long deadline) {
     this.message = message;
     this.bytes = bytes;
-    this.isStale = isStale;
+    isGet = single instanceof GetRequest;
+    isStale =
+        single instanceof GetRequest get && get.getConsistency() == Consistency.CONSISTENCY_STALE;
     this.began = began;
     this.deadline = deadline;
-  }
-
-  static boolean isStale(MessageLite message) {
-    return message instanceof GetRequest get
-        && get.getConsistency() == Consistency.CONSISTENCY_STALE;
   }
 
   /** Whether it would probably time out with an unknown outcome, and delay others that need not. */
@@ -73,11 +74,11 @@ final class Request {
     sentAt = Time.NEVER;
   }
 
-  StreamedRequest encode(boolean isAlone) {
+  StreamedRequest encode(long streamTag, boolean isAlone, long now) {
     // The gateway should give up first, since only it can tell that nothing was written. A timeout
     // of 0 would mean none.
-    long timeout = Math.clamp((deadline - sentAt) * 9 / 10, 1, TIMEOUT_MILLIS_MAX);
-    var encoded = StreamedRequest.newBuilder().setTag(tag).setTimeoutMs((int) timeout);
+    long timeout = Math.clamp((deadline - now) * 9 / 10, 1, TIMEOUT_MILLIS_MAX);
+    var encoded = StreamedRequest.newBuilder().setTag(streamTag).setTimeoutMs((int) timeout);
     // On a slow link, a large response looks like silence. So it gets one try.
     encoded.setAnySize(isAlone && lostAt == Time.NEVER);
     MessageLite single = message.get();

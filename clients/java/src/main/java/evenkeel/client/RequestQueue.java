@@ -4,6 +4,7 @@ import java.util.LinkedHashSet;
 import java.util.List;
 import java.util.SequencedSet;
 import java.util.function.Predicate;
+import java.util.stream.Stream;
 
 /** The requests that no stream has, oldest first. Any of them can leave in constant time. */
 final class RequestQueue {
@@ -38,10 +39,17 @@ final class RequestQueue {
     return request;
   }
 
-  void remove(Request request) {
-    if (requests.remove(request)) {
+  /** Returns false if the request is not here. */
+  boolean remove(Request request) {
+    boolean wasQueued = requests.remove(request);
+    if (wasQueued) {
       bytes -= request.bytes;
     }
+    return wasQueued;
+  }
+
+  Stream<Request> stream() {
+    return requests.stream();
   }
 
   /** Removes the requests that the failure concerns, and returns them. */

@@ -31,6 +31,9 @@ final class RequestStream {
   /** The window of a gateway that names none. */
   private static final int WINDOW_DEFAULT = 2_048;
 
+  /** So many gets may leave before their stream is open, and has named its window. */
+  private static final int EARLY_GETS_MAX = 16;
+
   /** The index of its gateway in the client's order. */
   final int gateway;
 
@@ -57,6 +60,9 @@ final class RequestStream {
 
   /** The tags of the empty requests with which the next message begins. */
   private final Deque<Long> emptyRequests = new ArrayDeque<>();
+
+  /** The gets that it has sent before it was open, in the order of their tags. */
+  private List<Request> earlyGets = List.of();
 
   private long lastTag;
   private int window;
@@ -148,6 +154,37 @@ final class RequestStream {
     return message;
   }
 
+  /**
+   * Adds the gets at the front of the queue, to save them the round trip in which the stream opens.
+   * They stay in the queue, so nothing changes for them if it is refused, or if another stream
+   * opens first.
+   */
+  void addEarlyGets(RequestQueue queue, List<StreamedRequest> message, long now) {
+    if (isOpen || !earlyGets.isEmpty()) {
+      return;
+    }
+    earlyGets = queue.stream().takeWhile(request -> request.isGet).limit(EARLY_GETS_MAX).toList();
+    for (Request get : earlyGets) {
+      message.add(get.encode(++lastTag, /* isAlone= */ queue.size() == 1, now));
+    }
+  }
+
+  /** Makes the early gets that are still in the queue wait on this stream. */
+  void claimEarlyGets(RequestQueue queue) {
+    long tag = CHECK_TAG;
+    for (Request get : earlyGets) {
+      tag++;
+      if (queue.remove(get)) {
+        get.stream = this;
+        get.tag = tag;
+        get.sentAt = askedAt;
+        get.sentAtByStream = 0;
+        waiting.put(tag, get);
+      }
+    }
+    earlyGets = List.of();
+  }
+
   /** Returns the requests that the message has answered. */
   List<Request> receive(StreamedResponses message, long now) {
     isOpen = true;
@@ -186,7 +223,7 @@ final class RequestStream {
     request.sentAt = now;
     request.sentAtByStream = clock(now);
     waiting.put(request.tag, request);
-    return request.encode(isAlone);
+    return request.encode(request.tag, isAlone, now);
   }
 
   private void noteAsked(long now) {

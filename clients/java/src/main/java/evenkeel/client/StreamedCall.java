@@ -17,8 +17,7 @@ final class StreamedCall<T> implements Consumer<Attempt<T>> {
   private final Gateways gateways;
   private final MethodDescriptor<MessageLite, T> method;
   private final Supplier<MessageLite> identified;
-  private final int bytes;
-  private final boolean isStale;
+  private final MessageLite single;
 
   /** Whether its response has proved too large for a stream. */
   private boolean isTooLarge;
@@ -27,13 +26,12 @@ final class StreamedCall<T> implements Consumer<Attempt<T>> {
   StreamedCall(
       Gateways gateways,
       MethodDescriptor<MessageLite, T> method,
-      MessageLite request,
+      MessageLite single,
       Supplier<MessageLite> identified) {
     this.gateways = gateways;
     this.method = method;
     this.identified = identified;
-    bytes = request.getSerializedSize();
-    isStale = Request.isStale(request);
+    this.single = single;
   }
 
   @Override
@@ -42,16 +40,17 @@ final class StreamedCall<T> implements Consumer<Attempt<T>> {
       sendAsCall(attempt);
       return;
     }
+    int bytes = single.getSerializedSize();
     Purpose purpose = bytes > Gateways.SMALL_BYTES_MAX ? Purpose.LARGE_WRITES : Purpose.CALLS;
     SharedStream shared = gateways.sharedStream(attempt.offset, purpose);
     Lane lane = shared.lane;
     long now = attempt.began;
     var request =
         new Request(
-            identified, bytes + RequestStream.ENVELOPE_BYTES, isStale, now, attempt.callDeadline);
+            single, identified, bytes + RequestStream.ENVELOPE_BYTES, now, attempt.callDeadline);
     // Even a stale get that goes as a call makes the lane try another stream.
     shared.enqueue(request, now);
-    if (isStale && lane.isIsolated()) {
+    if (request.isStale && lane.isIsolated()) {
       lane.abandon(request, now);
       sendAsCall(attempt);
       return;

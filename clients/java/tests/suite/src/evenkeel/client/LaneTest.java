@@ -11,11 +11,14 @@ import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertNotNull;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import evenkeel.shaded.com.google.protobuf.MessageLite;
 import evenkeel.shaded.io.grpc.Status;
+import evenkeel.shaded.v1.RecordsOuterClass.Consistency;
 import evenkeel.shaded.v1.RecordsOuterClass.GetRequest;
 import evenkeel.shaded.v3.RecordsOuterClass.StreamedRequest;
 import evenkeel.shaded.v3.RecordsOuterClass.StreamedResponse;
 import evenkeel.shaded.v3.RecordsOuterClass.StreamedResponses;
+import evenkeel.shaded.v3.RecordsOuterClass.WriteRequest;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
@@ -42,7 +45,7 @@ class LaneTest implements Lane.Effects {
   @Test
   void aRequestIsSentOnceWhileItsStreamShowsProgress() {
     RequestStream stream = served();
-    get(MINUTE);
+    put(MINUTE);
     assertTags(stream, 2);
     for (int count = 0; count < 50; count++) {
       pass(100);
@@ -55,11 +58,11 @@ class LaneTest implements Lane.Effects {
   @Test
   void aSilentStreamKeepsItsRequestsUntilAnotherHasOpened() {
     RequestStream stream = served();
-    Request sent = get(MINUTE);
+    Request sent = put(MINUTE);
     assertTags(stream, 2);
     long sentAt = now;
     pass(SILENCE_MILLIS_MIN);
-    Request unsent = get(MINUTE);
+    Request unsent = put(MINUTE);
     assertTags(stream);
     pass(SILENCE_MILLIS_MIN);
     assertOpenedAt(0, 1, 2, 0);
@@ -80,7 +83,7 @@ class LaneTest implements Lane.Effects {
   @Test
   void nothingIsSentAgainIfBothStreamsRespondAfterAStall() {
     RequestStream stream = served();
-    Request request = get(MINUTE);
+    Request request = put(MINUTE);
     assertTags(stream, 2);
     pass(4_000);
     RequestStream next = accept(1);
@@ -95,7 +98,7 @@ class LaneTest implements Lane.Effects {
 
   @Test
   void aStallOfTheClientIsNoSilence() {
-    Request request = get(MINUTE);
+    Request request = put(MINUTE);
     // As when a JVM loads the classes for its first handshake.
     for (int stall = 0; stall < 3; stall++) {
       now += 2_000;
@@ -109,7 +112,7 @@ class LaneTest implements Lane.Effects {
 
   @Test
   void aStreamThatOpensLateServesAndLeavesNothingInDoubt() {
-    Request request = get(MINUTE);
+    Request request = put(MINUTE);
     pass(2 * SILENCE_MILLIS_MIN);
     RequestStream first = accept(0);
     assertTags(first, 1);
@@ -119,10 +122,36 @@ class LaneTest implements Lane.Effects {
   }
 
   @Test
+  void getsLeaveWithTheCheckAndWritesWaitForItsResponse() {
+    Request abandoned = get();
+    Request early = get();
+    put(MINUTE);
+    get();
+    RequestStream stream = opened.getFirst();
+    assertTags(stream, CHECK_TAG, 1, 2);
+    assertTags(stream);
+    lane.abandon(abandoned, now);
+    assertEquals(List.of(early), answer(stream, CHECK_TAG, 1, 2));
+    assertTags(stream, 3, 4);
+  }
+
+  @Test
+  void anEarlyGetTakesTheStreamThatOpensFirst() {
+    Request get = get();
+    assertTags(opened.getFirst(), CHECK_TAG, 1);
+    pass(SILENCE_MILLIS_MIN);
+    RequestStream next = accept(1);
+    assertTags(next, 1);
+    assertEquals(List.of(), answer(opened.getFirst(), CHECK_TAG, 1));
+    assertEquals(List.of(get), answer(next, 1));
+    assertEquals(Time.NEVER, get.lostAt);
+  }
+
+  @Test
   void impatientCallersDoNotHideSilence() {
     RequestStream stream = served();
     for (long tick = 0; tick < SILENCE_MILLIS_MIN / TICK_MILLIS; tick++) {
-      Request request = get(MINUTE);
+      Request request = put(MINUTE);
       lane.take(stream, now);
       pass(TICK_MILLIS);
       lane.abandon(request, now);
@@ -133,10 +162,10 @@ class LaneTest implements Lane.Effects {
   @Test
   void aWithdrawalPrecedesLaterRequests() {
     RequestStream stream = served();
-    Request sent = get(MINUTE);
+    Request sent = put(MINUTE);
     assertTags(stream, 2);
-    Request unsent = get(MINUTE);
-    Request later = get(MINUTE);
+    Request unsent = put(MINUTE);
+    Request later = put(MINUTE);
     lane.abandon(sent, now);
     lane.abandon(unsent, now);
     assertTags(stream, 2, 3);
@@ -149,7 +178,7 @@ class LaneTest implements Lane.Effects {
     RequestStream stream = served();
     answerWithWindow(stream, 2);
     List<Request> all =
-        LongStream.of(MINUTE, MINUTE, 1_000, MINUTE, 1_000).mapToObj(this::get).toList();
+        LongStream.of(MINUTE, MINUTE, 1_000, MINUTE, 1_000).mapToObj(this::put).toList();
     assertTags(stream, 2, 3);
     assertTags(stream);
     now += 600;
@@ -165,7 +194,7 @@ class LaneTest implements Lane.Effects {
   void anOutageDoesNotMakeTheBacklogTooLate() {
     RequestStream stream = served();
     answerWithWindow(stream, 1);
-    List<Request> all = LongStream.of(15_000, 15_000, 15_000).mapToObj(this::get).toList();
+    List<Request> all = LongStream.of(15_000, 15_000, 15_000).mapToObj(this::put).toList();
     assertTags(stream, 2);
     now += 10_000;
     answerWithWindow(stream, 1, 2);
@@ -176,10 +205,10 @@ class LaneTest implements Lane.Effects {
   @Test
   void aMessageEndsAtItsSizeAndOnlyALoneRequestTakesAnySize() {
     RequestStream stream = served();
-    get(MINUTE);
+    put(MINUTE);
     assertTrue(lane.take(stream, now).getFirst().getAnySize());
     for (int count = 0; count < 3; count++) {
-      enqueue(MINUTE, 40_000, /* isStale= */ false);
+      enqueue(WriteRequest.getDefaultInstance(), MINUTE, 40_000);
     }
     List<StreamedRequest> message = lane.take(stream, now);
     assertEquals(List.of(false, false), message.stream().map(one -> one.getAnySize()).toList());
@@ -190,10 +219,10 @@ class LaneTest implements Lane.Effects {
   @Test
   void aQueueOutlastsStreamsThatFailAndKeepsItsOrder() {
     RequestStream stream = served();
-    Request first = get(MINUTE);
-    Request second = get(MINUTE);
+    Request first = put(MINUTE);
+    Request second = put(MINUTE);
     assertTags(stream, 2, 3);
-    Request third = get(MINUTE);
+    Request third = put(MINUTE);
     for (int number = 0; number < 4; number++) {
       assertEquals(List.of(), lane.ended(opened.get(number), Failure.broken("reset"), now));
     }
@@ -208,7 +237,7 @@ class LaneTest implements Lane.Effects {
   @CsvSource({"'', true", "ANSWERS_UNTAKEN, true", "STOPPING, false"})
   void theEndOfAStreamDecidesWhetherItsRequestsAreInDoubt(String reason, boolean isInDoubt) {
     RequestStream stream = served();
-    Request request = get(MINUTE);
+    Request request = put(MINUTE);
     assertTags(stream, 2);
     lane.ended(stream, failure(Status.Code.UNAVAILABLE, reason), now);
     assertEquals(isInDoubt ? now : Time.NEVER, request.lostAt);
@@ -217,8 +246,8 @@ class LaneTest implements Lane.Effects {
 
   @Test
   void anIsolatedGatewayEndsStaleGetsAndAFinalRefusalEndsAll() {
-    Request stale = enqueue(MINUTE, 10, /* isStale= */ true);
-    Request other = get(MINUTE);
+    Request stale = get(Consistency.CONSISTENCY_STALE);
+    Request other = put(MINUTE);
     Failure isolation = failure(Status.Code.UNAVAILABLE, "NO_LEADER");
     assertEquals(List.of(stale), lane.ended(opened.get(0), isolation, now));
     assertEquals(List.of(), lane.ended(opened.get(1), Failure.broken("refused"), now));
@@ -232,7 +261,7 @@ class LaneTest implements Lane.Effects {
   void eachCallLearnsOfAFinalRefusalAtOnce() {
     Failure refusal = failure(Status.Code.UNAUTHENTICATED, "UNKNOWN_TOKEN");
     for (int number = 0; number < 10; number++) {
-      Request request = get(MINUTE);
+      Request request = put(MINUTE);
       assertEquals(number + 1, opened.size());
       assertEquals(List.of(request), lane.ended(opened.get(number), refusal, now));
     }
@@ -241,7 +270,7 @@ class LaneTest implements Lane.Effects {
   @Test
   void aRefusalByAnIsolatedGatewaySparesTheNextStreamANewConnection() {
     RequestStream stream = served();
-    get(MINUTE);
+    put(MINUTE);
     assertTags(stream, 2);
     pass(SILENCE_MILLIS_MIN);
     lane.ended(opened.get(1), failure(Status.Code.UNAVAILABLE, "NO_LEADER"), now);
@@ -257,13 +286,13 @@ class LaneTest implements Lane.Effects {
     RequestStream stream = served();
     assertFalse(lane.tick(now));
     now += 60 * MINUTE;
-    get(MINUTE);
+    put(MINUTE);
     assertOpenedAt(0, 0);
     assertTags(stream, 2);
     accept(1);
     answer(stream, 2);
     assertFalse(lane.tick(now));
-    get(MINUTE);
+    put(MINUTE);
     assertOpenedAt(0, 0);
     assertTags(opened.get(1), 1);
   }
@@ -271,7 +300,7 @@ class LaneTest implements Lane.Effects {
   @Test
   void theEndOfAnIdleStreamIsNoReasonToLeaveItsGateway() {
     lane.ended(served(), Failure.broken("reset"), now);
-    get(MINUTE);
+    put(MINUTE);
     assertOpenedAt(0, 0);
   }
 
@@ -279,7 +308,7 @@ class LaneTest implements Lane.Effects {
   void newCredentialsReplaceTheStream() {
     RequestStream stream = served();
     identity = new Credentials.Identity("new", null);
-    get(MINUTE);
+    put(MINUTE);
     assertTags(stream);
     assertTags(accept(1), 1);
     assertEquals(identity, opened.get(1).identity);
@@ -326,19 +355,27 @@ class LaneTest implements Lane.Effects {
 
   /** Returns an open stream that has served a request. */
   private RequestStream served() {
-    get(MINUTE);
+    put(MINUTE);
     RequestStream stream = accept(0);
     assertTags(stream, 1);
     answer(stream, 1);
     return stream;
   }
 
-  private Request get(long timeout) {
-    return enqueue(timeout, 10, /* isStale= */ false);
+  private Request put(long timeout) {
+    return enqueue(WriteRequest.getDefaultInstance(), timeout, 10);
   }
 
-  private Request enqueue(long timeout, int bytes, boolean isStale) {
-    var request = new Request(GetRequest::getDefaultInstance, bytes, isStale, now, now + timeout);
+  private Request get(Consistency consistency) {
+    return enqueue(GetRequest.newBuilder().setConsistency(consistency).build(), MINUTE, 10);
+  }
+
+  private Request get() {
+    return get(Consistency.CONSISTENCY_LINEARIZABLE);
+  }
+
+  private Request enqueue(MessageLite message, long timeout, int bytes) {
+    var request = new Request(message, () -> message, bytes, now, now + timeout);
     lane.enqueue(request, now);
     return request;
   }
