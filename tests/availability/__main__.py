@@ -164,7 +164,7 @@ class Matrix:
                 began = time.monotonic()
                 program = Program()
                 await program.start(release.measured[client], cluster.folder / f"{column}.log", cluster.secrets, cleanup)
-                results[column] = await RECOVERY_ROWS[row](Writer(program, cluster))
+                results[column] = await RECOVERY_ROWS[row](Writer(program, cluster, compared=results.get(client)))
                 starved[column] = starvation(self._machine.since(began))
             print(f"  {column:16} {results[column]}", flush=True)
         verdicts = {}

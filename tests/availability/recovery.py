@@ -118,7 +118,9 @@ async def _await_drain(writer, returned, allowed):
 
 
 async def _burst(writer, times):
-    fit = int(BURST_DEADLINE * await writer.measure_capacity())
+    capacity = await writer.measure_capacity()
+    # A larger burst costs more to begin and to end, so an earlier release gets the same one.
+    fit = writer.compared.fit if writer.compared else int(BURST_DEADLINE * capacity)
     await writer.begin(BURST_DEADLINE, VALUE_BYTES)
     for group in itertools.batched(range(times * fit), GROUP_PUTS, strict=False):
         writer.put(len(group))
@@ -128,8 +130,10 @@ async def _burst(writer, times):
 class Writer:
     """One program that puts new keys, a group at a time, through the only gateway."""
 
-    def __init__(self, program, cluster):
+    def __init__(self, program, cluster, compared):
         self.cluster = cluster
+        # For an earlier release's client, the result of the tested one in this row.
+        self.compared = compared
         self._program = program
 
     async def _connect(self, client, deadline):

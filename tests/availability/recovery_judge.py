@@ -120,7 +120,6 @@ class Burst:
         return found + self.outcome.waste(waiting_calls=self.outcome.calls)
 
     def regressions(self, earlier):
-        # Each has the burst that suits its own capacity, so only their shares compare.
         ours, theirs = (min(burst.outcome.ok / burst.fit, 1) for burst in (self, earlier))
         if ours >= EARLIER_SUCCESS_SHARE * theirs:
             return []
