@@ -97,7 +97,7 @@ impl Registry {
         let registry = Arc::downgrade(&self.0);
         Arc::new(move |groups| {
             let votes = Self(registry.upgrade()?).votes(groups.iter().copied());
-            Some(pb::Witness { node_id: node.0, process, votes })
+            Some(pb::PiggybackedVotes { node_id: node.0, process, votes })
         })
     }
 
@@ -184,7 +184,7 @@ mod tests {
         assert!(registry.remove(PartitionId(7)).is_some());
         assert!(registry.get(7).is_none() && registry.list().len() == 1);
         assert!(seventh.raft_metrics().running_state.is_err());
-        assert!(seventh.confirm_leadership().await.is_err());
-        assert!(third.has_caught_up().await && third.confirm_leadership().await.is_ok());
+        assert!(seventh.confirm_leadership(None).await.is_err());
+        assert!(third.has_caught_up().await && third.confirm_leadership(None).await.is_ok());
     }
 }

@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use tonic::transport::{Channel, Endpoint};
 
-use crate::internal::v1::Witness;
+use crate::internal::v1::PiggybackedVotes;
 
 /// Reads a broker's present votes in these groups from its memory. `None` while that broker does not run.
-pub type ReadVotes = Arc<dyn Fn(&BTreeSet<u32>) -> Option<Witness> + Send + Sync>;
+pub type ReadVotes = Arc<dyn Fn(&BTreeSet<u32>) -> Option<PiggybackedVotes> + Send + Sync>;
 
 /// Makes connections to endpoints. Cheap to clone.
 #[derive(Clone)]

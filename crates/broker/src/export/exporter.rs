@@ -206,7 +206,7 @@ impl Exporting {
                 let exports = async {
                     // Until then this leader may not know its predecessor's position. With a vote in flight
                     // to a slow disk, it may not even know that it has a successor.
-                    if replica.confirm_leadership().await.is_ok() {
+                    if replica.confirm_leadership(None).await.is_ok() {
                         let exporters = self.0.exporters.iter();
                         join_all(exporters.map(|exporter| self.lead(&replica, exporter, &children))).await;
                     }

@@ -44,7 +44,7 @@ pub async fn report(replica: &Replica, request: &pb::StandingRequest) -> pb::Sta
         return none();
     }
     let confirmed =
-        request.confirm && replica.leads().is_some() && replica.confirm_leadership().await.is_ok();
+        request.confirm && replica.leads().is_some() && replica.confirm_leadership(None).await.is_ok();
     // Not a vote that a transfer has only prepared: it may never be given, and would shut out a leader that stays.
     let before = replica.log().given_vote().map(|vote| vote_order(&vote));
     let leads = replica.leads().is_some_and(|epoch| before == Some((epoch.term, epoch.node.0)));

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use evenkeel_protocol::has_bug;
-use evenkeel_protocol::internal::v1::{NotLeader, Refused, Witness, refused::Reason};
+use evenkeel_protocol::internal::v1::{NotLeader, PiggybackedVotes, Refused, refused::Reason};
 use evenkeel_raft_storage::TypeConfig;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
@@ -43,19 +43,17 @@ pub enum ReadRefusal {
 
 impl Replica {
     /// Returns once this replica may serve a linearizable read from its state machine.
-    pub async fn confirm_leadership(&self) -> Result<(), ReadRefusal> {
-        self.confirm_leadership_with(None).await
-    }
-
-    /// The same for reads that have come with the votes of their gateway's broker.
-    pub async fn confirm_leadership_with(&self, witness: Option<&Witness>) -> Result<(), ReadRefusal> {
+    pub async fn confirm_leadership(
+        &self,
+        piggybacked: Option<&PiggybackedVotes>,
+    ) -> Result<(), ReadRefusal> {
         self.note_client();
         if self.lease_reads {
             // Heartbeats keep the lease for further reads.
             self.quiescence.note_read();
         }
         let began = clock::now();
-        let mut confirmed = std::pin::pin!(self.confirm(witness));
+        let mut confirmed = std::pin::pin!(self.confirm(piggybacked));
         loop {
             match tokio::time::timeout(self.lease * READ_LEASES, confirmed.as_mut()).await {
                 Ok(confirmed) => return confirmed,
@@ -73,7 +71,7 @@ impl Replica {
         age.is_some_and(|age| age < reliable_lease(self.lease))
     }
 
-    async fn confirm(&self, witness: Option<&Witness>) -> Result<(), ReadRefusal> {
+    async fn confirm(&self, piggybacked: Option<&PiggybackedVotes>) -> Result<(), ReadRefusal> {
         let open = (self.lease_reads || has_bug!(TrustStoppedClock)).then(|| self.gate.try_pass()).flatten();
         let may_use_lease =
             open.is_some() && !self.gate.is_lease_void(self.raft.metrics().borrow_watched().current_term);
@@ -92,7 +90,7 @@ impl Replica {
             return Ok(());
         }
         drop(open);
-        if !self.confirm_by_votes(witness).await {
+        if !self.confirm_by_votes(piggybacked).await {
             // Boxed because it is large and rarely needed.
             Box::pin(self.confirm_by_read_index()).await?;
         }

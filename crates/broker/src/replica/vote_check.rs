@@ -5,7 +5,7 @@
 //! still has this leader's vote after a read has arrived, no later leader had been elected by then. This leader has
 //! applied all that it acknowledged itself, and with its first entry all that earlier leaders did.
 //!
-//! A read arrives at its gateway first. An embedded gateway sends the vote of its own broker along, as a *witness*, so
+//! A read arrives at its gateway first. An embedded gateway piggybacks the vote of its own broker on it, so
 //! a leader of three voters usually has a majority without asking.
 
 use std::sync::Arc;
@@ -40,7 +40,7 @@ impl Replica {
     }
 
     /// Whether a majority shows that this replica led when it was called. `false` proves nothing.
-    pub(super) async fn confirm_by_votes(&self, witness: Option<&pb::Witness>) -> bool {
+    pub(super) async fn confirm_by_votes(&self, piggybacked: Option<&pb::PiggybackedVotes>) -> bool {
         let Some(Epoch { term, node }) = self.leads() else { return false };
         let group = self.partition.0;
         let expected = pb::GroupVote { group, term, node_id: node.0 };
@@ -56,9 +56,9 @@ impl Replica {
             Some(async move { votes.await.is_ok_and(|votes| confirms(&votes, expected)).then_some(from) })
         };
 
-        let witness = witness.filter(|witness| confirms(&witness.votes, expected));
+        let piggybacked = piggybacked.filter(|piggybacked| confirms(&piggybacked.votes, expected));
         let mut confirmed =
-            Vec::from_iter(witness.and_then(|witness| self.voter_of(witness, &members.voters)));
+            Vec::from_iter(piggybacked.and_then(|piggybacked| self.voter_of(piggybacked, &members.voters)));
         if is_quorum(&confirmed) {
             return true;
         }
@@ -103,11 +103,11 @@ impl Replica {
         true
     }
 
-    /// A witness counts only if it is the process that a check would reach. Another one with its node id may run on a
+    /// Piggybacked votes count only if they are from the process that a check would reach. Another one with its node id may run on a
     /// stale copy of the data directory.
-    fn voter_of(&self, witness: &pb::Witness, voters: &[Arc<Peer>]) -> Option<NodeId> {
-        let peer = voters.iter().find(|peer| peer.node.0 == witness.node_id)?;
-        (peer.responding_process(self.lease) == Some(witness.process)).then_some(peer.node)
+    fn voter_of(&self, piggybacked: &pb::PiggybackedVotes, voters: &[Arc<Peer>]) -> Option<NodeId> {
+        let peer = voters.iter().find(|peer| peer.node.0 == piggybacked.node_id)?;
+        (peer.responding_process(self.lease) == Some(piggybacked.process)).then_some(peer.node)
     }
 }
 

@@ -103,21 +103,16 @@ pub fn unknown_partition(partition: u32) -> pb::Refused {
 }
 
 /// The replica to read from, once it may serve the read.
-pub async fn readable(registry: &Registry, partition: u32, stale: bool) -> Result<Arc<Replica>, ReadRefusal> {
-    readable_with(registry, partition, stale, None).await
-}
-
-/// The same for reads that have come with the votes of their gateway's broker.
-pub async fn readable_with(
+pub async fn readable(
     registry: &Registry,
     partition: u32,
     stale: bool,
-    witness: Option<&pb::Witness>,
+    piggybacked: Option<&pb::PiggybackedVotes>,
 ) -> Result<Arc<Replica>, ReadRefusal> {
     let replica = registry.get(partition);
     let replica = replica.ok_or_else(|| ReadRefusal::Refused(unknown_partition(partition)))?;
     if !stale {
-        replica.confirm_leadership_with(witness).await?;
+        replica.confirm_leadership(piggybacked).await?;
     } else if replica.is_quarantined() || replica.is_disputed() && replica.leads().is_none() {
         let detail = format!("this broker's replica of partition {partition} differs from the others");
         return Err(ReadRefusal::Refused(refused(Reason::Stopped, detail)));

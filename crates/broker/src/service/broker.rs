@@ -221,7 +221,7 @@ impl BrokerService {
         stale: bool,
     ) -> Result<(Arc<Replica>, Option<OwnedSemaphorePermit>), ReadRefusal> {
         let permit = self.limits.for_reads(partition, 1, || false).map_err(ReadRefusal::Refused)?;
-        let replica = readable(&self.registry, partition, stale).await?;
+        let replica = readable(&self.registry, partition, stale, None).await?;
         Ok((replica, permit))
     }
 }

@@ -123,7 +123,7 @@ impl Cuts {
 }
 
 async fn confirmed(registry: &Registry, partition: u32) -> Result<Arc<Replica>, Status> {
-    readable(registry, partition, has_bug!(CutReadsStale)).await.map_err(|refusal| match refusal {
+    readable(registry, partition, has_bug!(CutReadsStale), None).await.map_err(|refusal| match refusal {
         ReadRefusal::NotLeader(_) => Status::unavailable(format!("it does not lead partition {partition}")),
         ReadRefusal::Refused(refused) => Status::unavailable(refused.detail),
     })

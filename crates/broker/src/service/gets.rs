@@ -20,7 +20,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
-use super::admission::{InFlightLimits, readable_with, routing_unknown};
+use super::admission::{InFlightLimits, readable, routing_unknown};
 use super::get_responses::{self, Get, RESPONSE_BYTES_MAX, ResponseQueue, tagged};
 use crate::registry::Registry;
 use crate::replica::{ReadRefusal, Replica, refused};
@@ -47,7 +47,7 @@ struct Group {
     partition: u32,
     stale: bool,
     gets: Vec<Get>,
-    witness: Option<Arc<pb::Witness>>,
+    piggybacked: Option<Arc<pb::PiggybackedVotes>>,
     permit: Option<OwnedSemaphorePermit>,
     /// Of the traced gets. They end with the group.
     spans: Vec<Span>,
@@ -72,7 +72,7 @@ impl Getter {
     }
 
     /// Sorts a frame by partition, and refuses what exceeds the limits.
-    fn admit(&self, pb::GetFrame { gets, witness }: pb::GetFrame) -> Vec<Group> {
+    fn admit(&self, pb::GetFrame { gets, piggybacked }: pb::GetFrame) -> Vec<Group> {
         let now = Instant::now();
         let mut sorted: BTreeMap<(u32, bool), (Vec<Get>, Vec<Span>)> = BTreeMap::new();
         for pb::TaggedGet { tag, get, wait_ms, traceparent } in gets {
@@ -82,7 +82,7 @@ impl Getter {
             gets.push(Get::new(tag, get.key, now, wait_ms));
             spans.extend(span_of_read("Gets", &traceparent));
         }
-        let witness = witness.map(Arc::new);
+        let piggybacked = piggybacked.map(Arc::new);
         let mut groups = Vec::with_capacity(sorted.len());
         for ((partition, stale), (gets, spans)) in sorted {
             let cached = || {
@@ -92,7 +92,14 @@ impl Getter {
             // The permits bound the number of groups. Only the few that read the system group hold none.
             match self.limits.for_reads(partition, gets.len(), cached) {
                 Ok(permit) => {
-                    groups.push(Group { partition, stale, gets, witness: witness.clone(), permit, spans });
+                    groups.push(Group {
+                        partition,
+                        stale,
+                        gets,
+                        piggybacked: piggybacked.clone(),
+                        permit,
+                        spans,
+                    });
                 }
                 Err(refused) => self.queue.refuse(&gets, &GetResult::Refused(refused)),
             }
@@ -101,8 +108,8 @@ impl Getter {
     }
 
     async fn respond(&self, group: Group) {
-        let Group { partition, stale, mut gets, witness, permit: _permit, spans: _spans } = group;
-        match readable_with(&self.registry, partition, stale, witness.as_deref()).await {
+        let Group { partition, stale, mut gets, piggybacked, permit: _permit, spans: _spans } = group;
+        match readable(&self.registry, partition, stale, piggybacked.as_deref()).await {
             Ok(replica) if replica.awaits_routing() => {
                 self.queue.refuse(&gets, &GetResult::Refused(routing_unknown()))
             }

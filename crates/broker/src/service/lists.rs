@@ -19,7 +19,7 @@ use prost::Message;
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 
-use super::admission::{InFlightLimits, readable_with};
+use super::admission::{InFlightLimits, readable};
 use super::gets;
 use crate::registry::Registry;
 use crate::replica::{Replica, refused};
@@ -55,7 +55,7 @@ impl Asked {
 struct Group {
     partitions: Vec<pb::ListedPartition>,
     stale: bool,
-    witness: Option<pb::Witness>,
+    piggybacked: Option<pb::PiggybackedVotes>,
     lists: Vec<Asked>,
 }
 
@@ -76,10 +76,10 @@ async fn run(
     mut inbound: Streaming<pb::ListFrame>,
     pages: Pages,
 ) {
-    while let Ok(Some(pb::ListFrame { mut lists, witness })) = inbound.message().await {
+    while let Ok(Some(pb::ListFrame { mut lists, piggybacked })) = inbound.message().await {
         while !lists.is_empty() {
             let (partitions, stale) = (lists[0].partitions.clone(), is_stale(&lists[0]));
-            let mut group = Group { partitions, stale, witness: witness.clone(), lists: Vec::new() };
+            let mut group = Group { partitions, stale, piggybacked: piggybacked.clone(), lists: Vec::new() };
             // A group takes only the places that are free, so that it never waits for its own.
             let is_alike =
                 |list: &mut pb::MergedList| list.partitions == group.partitions && is_stale(list) == stale;
@@ -99,11 +99,11 @@ fn is_stale(list: &pb::MergedList) -> bool {
 
 /// A page leaves out the partitions that cannot be read here. The gateway asks those one by one, and then learns why.
 async fn respond(registry: Registry, limits: InFlightLimits, group: Group) {
-    let Group { partitions, stale, witness, mut lists } = group;
+    let Group { partitions, stale, piggybacked, mut lists } = group;
     let first = partitions.first().map(|listed| listed.partition_id);
     if let Some(Ok(_permit)) = first.map(|first| limits.for_reads(first, lists.len(), || false)) {
         let confirm = async |listed: pb::ListedPartition| {
-            let replica = readable_with(&registry, listed.partition_id, stale, witness.as_ref()).await;
+            let replica = readable(&registry, listed.partition_id, stale, piggybacked.as_ref()).await;
             Some((replica.ok()?, listed.doublings))
         };
         let replicas: Arc<Confirmed> =

@@ -63,7 +63,7 @@ type Admitted = Result<(Arc<Replica>, LeaderScope), Box<R>>;
 
 /// Confirms that this broker leads. It takes no read permit, because thousands may wait for the same new leader.
 pub async fn admit(registry: &Registry, partition: u32) -> Admitted {
-    let replica = readable(registry, partition, false).await.map_err(|refusal| match refusal {
+    let replica = readable(registry, partition, false, None).await.map_err(|refusal| match refusal {
         ReadRefusal::NotLeader(not_leader) => R::NotLeader(not_leader),
         ReadRefusal::Refused(refused) => R::Refused(refused),
     })?;

@@ -30,12 +30,12 @@ impl Rpc for Gets {
             let wait_ms = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX).max(1);
             TaggedGet { tag, wait_ms, ..get }
         };
-        GetFrame { gets: requests.map(tagged).collect(), witness: None }
+        GetFrame { gets: requests.map(tagged).collect(), piggybacked: None }
     }
 
-    fn add_witness(frame: &mut GetFrame, votes: &ReadVotes) {
+    fn piggyback_votes(frame: &mut GetFrame, votes: &ReadVotes) {
         let gets = frame.gets.iter().filter_map(|tagged| tagged.get.as_ref());
-        frame.witness = votes(&gets.filter(|get| !get.stale).map(|get| get.partition_id).collect());
+        frame.piggybacked = votes(&gets.filter(|get| !get.stale).map(|get| get.partition_id).collect());
     }
 
     fn responses(frame: GetResponseFrame) -> impl Iterator<Item = (u64, Option<Self::Response>)> {

@@ -30,13 +30,13 @@ impl Rpc for Lists {
     fn frame(requests: impl ExactSizeIterator<Item = (u64, Self::Request, Duration)>) -> ListFrame {
         ListFrame {
             lists: requests.map(|(tag, list, _)| MergedList { tag, ..list }).collect(),
-            witness: None,
+            piggybacked: None,
         }
     }
 
-    fn add_witness(frame: &mut ListFrame, votes: &ReadVotes) {
+    fn piggyback_votes(frame: &mut ListFrame, votes: &ReadVotes) {
         let lists = frame.lists.iter().filter(|list| list.range.as_ref().is_some_and(|range| !range.stale));
-        frame.witness =
+        frame.piggybacked =
             votes(&lists.flat_map(|list| &list.partitions).map(|listed| listed.partition_id).collect());
     }
 
@@ -49,7 +49,7 @@ impl Rpc for Lists {
 mod tests {
     use std::sync::Arc;
 
-    use evenkeel_protocol::internal::v1::{BrokerListRequest, GroupVote, ListedPartition, Witness};
+    use evenkeel_protocol::internal::v1::{BrokerListRequest, GroupVote, ListedPartition, PiggybackedVotes};
     use futures::{FutureExt, StreamExt};
     use tokio::time::Instant;
 
@@ -86,11 +86,11 @@ mod tests {
         let (stream, mut frames) = open::<Lists>();
         frames.votes = Some(Arc::new(|groups| {
             let votes = groups.iter().map(|&group| GroupVote { group, ..Default::default() }).collect();
-            Some(Witness { votes, ..Default::default() })
+            Some(PiggybackedVotes { votes, ..Default::default() })
         }));
         let _in_flight =
             [(7, false), (5, true), (3, false), (7, false)].map(|(id, stale)| send(&stream, id, stale));
-        let votes = frames.next().await.unwrap().witness.unwrap().votes;
+        let votes = frames.next().await.unwrap().piggybacked.unwrap().votes;
         assert_eq!(votes.iter().map(|vote| vote.group).collect::<Vec<_>>(), [3, 7]);
     }
 }

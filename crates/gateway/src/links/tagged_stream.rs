@@ -55,7 +55,7 @@ pub(crate) trait Rpc {
     /// One frame of requests, each with its tag and how much longer its response is awaited.
     fn frame(requests: impl ExactSizeIterator<Item = (u64, Self::Request, Duration)>) -> Self::Frame;
     /// Adds the votes of this process's broker in the partitions whose leaders have to confirm the frame's reads.
-    fn add_witness(_: &mut Self::Frame, _: &ReadVotes) {}
+    fn piggyback_votes(_: &mut Self::Frame, _: &ReadVotes) {}
     /// The responses of a frame by tag; `None` for an empty one.
     fn responses(frame: Self::ResponseFrame) -> impl Iterator<Item = (u64, Option<Self::Response>)>;
 }
@@ -330,7 +330,7 @@ impl<X: Rpc> Stream for Frames<X> {
             let mut frame = X::frame(frame.into_iter());
             // Only now: a vote from before a request's arrival would prove nothing for that request.
             if let Some(votes) = &this.votes {
-                X::add_witness(&mut frame, votes);
+                X::piggyback_votes(&mut frame, votes);
             }
             return Poll::Ready(Some(frame));
         }

@@ -145,8 +145,8 @@ async fn cached_records_are_read_without_a_permit() {
             wait_ms: 10_000,
             ..Default::default()
         };
-        let frames =
-            [vec![get(false); READS_MAX], vec![get(true)]].map(|gets| pb::GetFrame { gets, witness: None });
+        let frames = [vec![get(false); READS_MAX], vec![get(true)]]
+            .map(|gets| pb::GetFrame { gets, piggybacked: None });
         let responses = BrokerClient::new(cluster.channel(0)).gets(iter(frames).chain(pending())).await;
         let response = responses.unwrap().into_inner().message().await.unwrap().unwrap();
         response.responses.into_iter().map(|get| (get.tag, get.response.unwrap().result)).next()
@@ -158,13 +158,13 @@ async fn cached_records_are_read_without_a_permit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_witness_confirms_a_read_only_with_the_leaders_vote_and_the_peers_process() {
-    let changes: [fn(&mut pb::Witness); 5] = [
+async fn piggybacked_votes_confirm_a_read_only_with_the_leaders_vote_and_the_peers_process() {
+    let changes: [fn(&mut pb::PiggybackedVotes); 5] = [
         |_| {},
-        |witness| witness.votes[0].term += 1,
-        |witness| witness.votes.clear(),
-        |witness| witness.process ^= 1,
-        |witness| witness.node_id = 0,
+        |piggybacked| piggybacked.votes[0].term += 1,
+        |piggybacked| piggybacked.votes.clear(),
+        |piggybacked| piggybacked.process ^= 1,
+        |piggybacked| piggybacked.node_id = 0,
     ];
     let cluster = Cluster::start(3).await;
     cluster.write(0).await;
@@ -172,11 +172,11 @@ async fn a_witness_confirms_a_read_only_with_the_leaders_vote_and_the_peers_proc
     cluster.stall_links();
     let votes = cluster.brokers[1].observer.lock().clone().unwrap().votes;
     let frames = changes.into_iter().zip(0..).map(|(change, tag)| {
-        let mut witness = votes(&[PARTITION].into()).unwrap();
-        change(&mut witness);
+        let mut piggybacked = votes(&[PARTITION].into()).unwrap();
+        change(&mut piggybacked);
         let get = pb::BrokerGetRequest { partition_id: PARTITION, key: "k".into(), stale: false };
         let get = pb::TaggedGet { tag, get: Some(get), wait_ms: 60_000, ..Default::default() };
-        pb::GetFrame { gets: vec![get], witness: Some(witness) }
+        pb::GetFrame { gets: vec![get], piggybacked: Some(piggybacked) }
     });
     let frames = iter(frames.collect::<Vec<_>>()).chain(pending());
     let mut responses = BrokerClient::new(cluster.channel(0)).gets(frames).await.unwrap().into_inner();
@@ -214,7 +214,7 @@ async fn each_list_of_a_frame_gets_its_own_page() {
         }],
         ..Default::default()
     };
-    let frame = pb::ListFrame { lists: (0..100).map(list).collect(), witness: None };
+    let frame = pb::ListFrame { lists: (0..100).map(list).collect(), piggybacked: None };
     let mut pages = BrokerClient::new(cluster.channel(0)).lists(iter([frame])).await.unwrap().into_inner();
     let mut keys = BTreeMap::new();
     while let Some(pb::MergedPage { tag, page, .. }) = pages.message().await.unwrap() {

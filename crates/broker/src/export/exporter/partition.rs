@@ -188,7 +188,7 @@ impl Export<'_> {
     async fn step(&mut self, sink: &Sink) -> Result<bool, ExportError> {
         // A paused or partitioned leader may have a successor that is further ahead, and a late batch would
         // overwrite newer values. Boxed because the future takes kilobytes in every exporter.
-        if Box::pin(self.replica.confirm_leadership()).await.is_err() {
+        if Box::pin(self.replica.confirm_leadership(None)).await.is_err() {
             return Err(ExportError::Unconfirmed);
         }
         let permit = self.all.permit(self.exporter).await?;
