@@ -1,94 +1,110 @@
-// Benchmark measures the puts of many callers of one client:
+// Driver runs the workloads of benches/clients/run.py through a Go client, or through an HTTP API:
 //
-//	benchmark evenkeel|etcd ADDRESSES SECONDS CALLERS
-//
-// After a warm-up of half that time, it prints the writes per second, the failed writes, and the live heap in bytes at
-// the start and at the end.
+//	driver go|http evenkeel|etcd ADDRESSES
 package main
 
 import (
+	"bufio"
 	"context"
+	crand "crypto/rand"
 	"fmt"
 	"log"
 	"math/rand/v2"
 	"os"
-	"runtime"
-	"strconv"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
-	etcd "go.etcd.io/etcd/client/v3"
-
-	"evenkeel"
+	"evenkeel/benchmark/store"
 )
 
-const usage = "usage: benchmark evenkeel|etcd ADDRESSES SECONDS CALLERS"
+const (
+	ownKeys     = 10
+	batchKeys   = 4
+	callTimeout = 30 * time.Second
+)
 
-const valueBytes = 256
+// Values are random parts of this, so they do not compress.
+var noise = make([]byte, 16<<20)
 
-func main() {
-	if len(os.Args) != 5 {
-		log.Fatal(usage)
-	}
-	put, err := connect(os.Args[1], strings.Split(os.Args[2], ","))
+// A measurement is one line of the input.
+type measurement struct {
+	workload                              string
+	callers, valueBytes, millis, callsMin int
+}
+
+func check(err error) {
 	if err != nil {
 		log.Fatal(err)
 	}
-	duration := time.Duration(number(os.Args[3])) * time.Second
-	var written, failed atomic.Int64
-	for caller := range number(os.Args[4]) {
-		go func() {
-			for n := 0; ; n++ {
-				ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
-				if put(ctx, fmt.Sprintf("key-%d-%d", caller, n%1000)) == nil {
-					written.Add(1)
-				} else {
-					failed.Add(1)
-				}
-				cancel()
+}
+
+func connect(through, system string, addresses []string) (store.Store, error) {
+	if through == "http" {
+		return store.ConnectHTTP(system, addresses[0])
+	}
+	return store.Connect(system, addresses)
+}
+
+func main() {
+	if len(os.Args) != 4 {
+		log.Fatal("usage: driver go|http evenkeel|etcd ADDRESSES")
+	}
+	s, err := connect(os.Args[1], os.Args[2], strings.Split(os.Args[3], ","))
+	check(err)
+	crand.Read(noise)
+	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
+		var m measurement
+		_, err := fmt.Sscan(lines.Text(), &m.workload, &m.callers, &m.valueBytes, &m.millis, &m.callsMin)
+		check(err)
+		fmt.Println(m.rate(s))
+	}
+}
+
+func (m measurement) rate(s store.Store) float64 {
+	var all sync.WaitGroup
+	var done atomic.Int64
+	began := time.Now()
+	for caller := range m.callers {
+		all.Go(func() {
+			for n := 0; n < m.callsMin || time.Since(began).Milliseconds() < int64(m.millis); n++ {
+				check(m.call(s, caller, n))
+				done.Add(1)
 			}
-		}()
+		})
 	}
-	time.Sleep(duration / 2)
-	heap, before, began := liveHeap(), written.Load(), time.Now()
-	time.Sleep(duration)
-	rate := float64(written.Load()-before) / time.Since(began).Seconds()
-	fmt.Println(int(rate), failed.Load(), heap, liveHeap())
+	all.Wait()
+	return float64(done.Load()) / time.Since(began).Seconds()
 }
 
-func connect(system string, addresses []string) (put func(ctx context.Context, key string) error, err error) {
-	// Values are random parts of this, so they do not compress.
-	noise := make([]byte, 1<<20)
-	for i := range noise {
-		noise[i] = byte(rand.Uint32())
+func (m measurement) call(s store.Store, caller, n int) error {
+	ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
+	defer cancel()
+	key, value := fmt.Sprintf("own/%d/%d", caller, n%ownKeys), noise[rand.N(len(noise)-m.valueBytes):][:m.valueBytes]
+	switch m.workload {
+	case "put":
+		return s.Put(ctx, key, value)
+	case "get":
+		return s.Get(ctx, key)
+	case "swap":
+		return s.Swap(ctx, key, value)
+	case "batch":
+		keys := make([]string, batchKeys)
+		for index := range keys {
+			keys[index] = fmt.Sprintf("groups/%d/%d", caller, index)
+		}
+		return s.Batch(ctx, keys, value)
+	case "list":
+		found, err := s.Count(ctx, fmt.Sprintf("own/%d/", caller))
+		if err == nil && found != ownKeys {
+			return fmt.Errorf("a list has %d records, and should have %d", found, ownKeys)
+		}
+		return err
+	case "lock":
+		return s.Lock(ctx, fmt.Sprint("locks/", caller))
+	case "session":
+		return s.Session(ctx, fmt.Sprint("sessions/", caller), value)
 	}
-	value := func() []byte { return noise[rand.N(len(noise)-valueBytes):][:valueBytes] }
-	switch system {
-	case "evenkeel":
-		client, err := evenkeel.New(evenkeel.WithGateways(addresses...))
-		return func(ctx context.Context, key string) error { _, err := client.Put(ctx, key, value()); return err }, err
-	case "etcd":
-		client, err := etcd.New(etcd.Config{Endpoints: addresses})
-		return func(ctx context.Context, key string) error {
-			_, err := client.Put(ctx, key, string(value()))
-			return err
-		}, err
-	}
-	return nil, fmt.Errorf("%q: %s", system, usage)
-}
-
-func number(text string) int {
-	n, err := strconv.Atoi(text)
-	if err != nil || n < 1 {
-		log.Fatalf("%q is not a positive number; %s", text, usage)
-	}
-	return n
-}
-
-func liveHeap() uint64 {
-	var stats runtime.MemStats
-	runtime.GC()
-	runtime.ReadMemStats(&stats)
-	return stats.HeapAlloc
+	return fmt.Errorf("there is no workload %q", m.workload)
 }

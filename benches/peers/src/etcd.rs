@@ -1,4 +1,4 @@
-//! Writes to etcd: its gRPC calls, with the messages that they need.
+//! etcd's gRPC calls, with the messages that they need.
 
 use std::time::{Duration, Instant};
 
@@ -53,7 +53,7 @@ pub async fn put(channel: &Channel, key: Bytes, value: Bytes, lease: i64) -> any
     call(channel, "/etcdserverpb.KV/Put", PutRequest { key, value, lease }).await
 }
 
-/// `LockRequest`. Without the lease, it is also `UnlockRequest` and `RangeRequest`.
+/// `LockRequest`. Without the lease, it is also `UnlockRequest`.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Named {
     #[prost(bytes = "bytes", tag = "1")]
@@ -62,11 +62,10 @@ struct Named {
     lease: i64,
 }
 
-/// The key of a `LockResponse`, or the record of a `RangeResponse`.
 #[derive(Clone, PartialEq, prost::Message)]
-struct Found {
+struct LockResponse {
     #[prost(bytes = "bytes", tag = "2")]
-    found: Bytes,
+    key: Bytes,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -85,14 +84,108 @@ pub async fn grant(channel: &Channel, ttl: Duration) -> anyhow::Result<i64> {
 }
 
 pub async fn lock_and_release(channel: &Channel, name: Bytes, lease: i64) -> anyhow::Result<()> {
-    let Found { found } = call(channel, "/v3lockpb.Lock/Lock", Named { name, lease }).await?;
-    call(channel, "/v3lockpb.Lock/Unlock", Named { name: found, lease: 0 }).await
+    let LockResponse { key } = call(channel, "/v3lockpb.Lock/Lock", Named { name, lease }).await?;
+    call(channel, "/v3lockpb.Lock/Unlock", Named { name: key, lease: 0 }).await
 }
 
-pub async fn has(channel: &Channel, name: Bytes) -> anyhow::Result<bool> {
-    call(channel, "/etcdserverpb.KV/Range", Named { name, lease: 0 })
-        .await
-        .map(|Found { found }| !found.is_empty())
+#[derive(Clone, PartialEq, prost::Message)]
+struct LeaseRevokeRequest {
+    #[prost(int64, tag = "1")]
+    id: i64,
+}
+
+pub async fn revoke(channel: &Channel, id: i64) -> anyhow::Result<()> {
+    call(channel, "/etcdserverpb.Lease/LeaseRevoke", LeaseRevokeRequest { id }).await
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct RangeRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    key: Bytes,
+    #[prost(bytes = "vec", tag = "2")]
+    range_end: Vec<u8>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct RangeResponse {
+    #[prost(message, repeated, tag = "2")]
+    kvs: Vec<KeyValue>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct KeyValue {
+    #[prost(bytes = "bytes", tag = "1")]
+    key: Bytes,
+    #[prost(int64, tag = "3")]
+    mod_revision: i64,
+    #[prost(bytes = "bytes", tag = "5")]
+    value: Bytes,
+}
+
+async fn range(channel: &Channel, key: Bytes, range_end: Vec<u8>) -> anyhow::Result<Vec<KeyValue>> {
+    let RangeResponse { kvs } =
+        call(channel, "/etcdserverpb.KV/Range", RangeRequest { key, range_end }).await?;
+    Ok(kvs)
+}
+
+/// Gets a record, and returns the revision of its last change.
+pub async fn revision(channel: &Channel, key: Bytes) -> anyhow::Result<Option<i64>> {
+    Ok(range(channel, key, Vec::new()).await?.first().map(|record| record.mod_revision))
+}
+
+/// Lists a prefix of text keys with its values.
+pub async fn count(channel: &Channel, prefix: Bytes) -> anyhow::Result<usize> {
+    let end = [&prefix[..], &[u8::MAX]].concat();
+    Ok(range(channel, prefix, end).await?.len())
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct TxnRequest {
+    #[prost(message, repeated, tag = "1")]
+    compare: Vec<Compare>,
+    #[prost(message, repeated, tag = "2")]
+    success: Vec<RequestOp>,
+}
+
+/// It tests for equality.
+#[derive(Clone, PartialEq, prost::Message)]
+struct Compare {
+    #[prost(int32, tag = "2")]
+    target: i32,
+    #[prost(bytes = "bytes", tag = "3")]
+    key: Bytes,
+    #[prost(int64, tag = "6")]
+    mod_revision: i64,
+}
+
+const TARGET_MOD_REVISION: i32 = 2;
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct RequestOp {
+    #[prost(message, tag = "2")]
+    request_put: Option<PutRequest>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct TxnResponse {
+    #[prost(bool, tag = "2")]
+    succeeded: bool,
+}
+
+/// Puts the records atomically. Fails if the key of `unchanged` has another revision.
+pub async fn transact(
+    channel: &Channel,
+    unchanged: Option<(Bytes, i64)>,
+    records: impl IntoIterator<Item = (Bytes, Bytes)>,
+) -> anyhow::Result<()> {
+    let compare =
+        unchanged.map(|(key, mod_revision)| Compare { target: TARGET_MOD_REVISION, key, mod_revision });
+    let put = |(key, value)| RequestOp { request_put: Some(PutRequest { key, value, lease: 0 }) };
+    let request =
+        TxnRequest { compare: Vec::from_iter(compare), success: records.into_iter().map(put).collect() };
+    let TxnResponse { succeeded } = call(channel, "/etcdserverpb.KV/Txn", request).await?;
+    anyhow::ensure!(succeeded, "the record has changed");
+    Ok(())
 }
 
 async fn call<R: prost::Message + Default + 'static>(

@@ -1,4 +1,4 @@
-//! Locks, and what the death of a leader does to writes and to keys with a TTL.
+//! What the death of a leader does to writes and to keys with a TTL.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,6 @@ use tonic::transport::Channel;
 use crate::{etcd, evenkeel};
 
 const TTL: Duration = Duration::from_secs(10);
-const LOCKING: Duration = Duration::from_secs(5);
 /// Enough that the killed broker leads some.
 const KEYS: u32 = 32;
 /// etcd holds a write that it has forwarded to a dead leader for seconds.
@@ -45,8 +44,6 @@ pub async fn run(LeasesArgs { peer, endpoint, kill }: LeasesArgs) -> Result<Stri
     };
     let keys = |prefix: &'static str| (0..KEYS).map(move |number| Bytes::from(format!("{prefix}-{number}")));
     store.put("ready".into(), Some(TTL)).await?;
-    let alone = store.cycles_per_s("lock".into()).await?;
-    let together: f64 = try_join_all(keys("lock").map(|key| store.cycles_per_s(key))).await?.iter().sum();
 
     let written = Instant::now();
     try_join_all(keys("brief").map(|key| store.put(key, Some(TTL)))).await?;
@@ -61,8 +58,7 @@ pub async fn run(LeasesArgs { peer, endpoint, kill }: LeasesArgs) -> Result<Stri
     }
     let late = written.elapsed().as_secs_f64() - TTL.as_secs_f64();
     Ok(format!(
-        "{peer}: {alone:.0} locks and releases a second by one caller, {together:.0} by {KEYS}; after a kill, writes \
-         paused for {} ms, and the last key expired {late:.1} s late",
+        "{peer}: after a kill, writes paused for {} ms, and the last key expired {late:.1} s late",
         pause.as_millis()
     ))
 }
@@ -91,24 +87,8 @@ impl Store {
 
     async fn has(&self, key: Bytes) -> Result<bool> {
         match self {
-            Self::Etcd(channel) => etcd::has(channel, key).await,
+            Self::Etcd(channel) => Ok(etcd::revision(channel, key).await?.is_some()),
             Self::Evenkeel(client) => Ok(client.get(key, Consistency::Linearizable).await?.is_some()),
         }
-    }
-
-    /// etcd's caller keeps one lease for all of them, as its sessions do.
-    async fn cycles_per_s(&self, key: Bytes) -> Result<f64> {
-        let lease = if let Self::Etcd(channel) = self { etcd::grant(channel, TTL).await? } else { 0 };
-        let (began, mut cycles) = (Instant::now(), 0);
-        while began.elapsed() < LOCKING {
-            match self {
-                Self::Etcd(channel) => etcd::lock_and_release(channel, key.clone(), lease).await?,
-                Self::Evenkeel(client) => {
-                    client.lock_key(key.clone(), TTL, TTL).await?.context("it is held")?.release().await?
-                }
-            }
-            cycles += 1;
-        }
-        Ok(f64::from(cycles) / began.elapsed().as_secs_f64())
     }
 }

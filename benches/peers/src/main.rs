@@ -5,6 +5,7 @@
 mod answers;
 mod clusters;
 mod compare;
+mod driver;
 mod etcd;
 mod evenkeel;
 mod keys;
@@ -27,7 +28,9 @@ struct Cli {
 enum Command {
     /// Load a cluster and print one line of JSON
     Load(load::LoadArgs),
-    /// Measure locks, and then kill a leader and measure the write pause and the expiry of keys
+    /// Run the workloads that standard input names, and print the rate of each
+    Driver(driver::DriverArgs),
+    /// Kill a leader, and measure the write pause and the expiry of keys
     Leases(leases::LeasesArgs),
     /// Create the NATS streams that `load` writes to
     NatsCreateStreams(nats::StreamsArgs),
@@ -55,6 +58,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 async fn main() -> anyhow::Result<()> {
     match Cli::parse().what {
         Command::Load(args) => println!("{}", serde_json::to_string(&load::run(args).await?)?),
+        Command::Driver(args) => Box::pin(driver::run(args)).await?,
         Command::Leases(args) => println!("{}", Box::pin(leases::run(args)).await?),
         Command::NatsCreateStreams(args) => nats::create_streams(args).await?,
         Command::NatsStepDown(args) => nats::step_down(args).await?,

@@ -13,6 +13,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"evenkeel/benchmark/store"
 )
 
 // Lets the flushes and compactions of the fill end.
@@ -37,9 +39,22 @@ func median(values []float64) float64 {
 	return (values[(len(values)-1)/2] + values[len(values)/2]) / 2
 }
 
-func filled(system, addresses string) store {
-	s, err := connect(system, strings.Split(addresses, ","))
+// A system is a cluster, with the client that most workloads use.
+type system struct {
+	store.Client
+	name      string
+	addresses []string
+}
+
+func (s system) connect() store.Client {
+	client, err := store.Connect(s.name, s.addresses)
 	check(err)
+	return client
+}
+
+func filled(name, addresses string) system {
+	s := system{name: name, addresses: strings.Split(addresses, ",")}
+	s.Client = s.connect()
 	scattered.fill(s)
 	colocated.fill(s)
 	return s

@@ -1,108 +1,96 @@
 package evenkeel.tests;
 
-import static java.nio.charset.StandardCharsets.UTF_8;
-import static java.util.concurrent.TimeUnit.SECONDS;
-
-import evenkeel.client.Bytes;
-import evenkeel.client.Client;
-import io.etcd.jetcd.ByteSequence;
-import io.etcd.jetcd.KV;
-import java.lang.management.ManagementFactory;
-import java.time.Duration;
+import java.io.BufferedReader;
+import java.io.InputStreamReader;
+import java.nio.charset.StandardCharsets;
+import java.util.Arrays;
 import java.util.List;
+import java.util.concurrent.Callable;
+import java.util.concurrent.Executors;
+import java.util.concurrent.Future;
 import java.util.concurrent.ThreadLocalRandom;
-import java.util.concurrent.atomic.LongAdder;
 import java.util.stream.IntStream;
-import java.util.stream.Stream;
 
 /**
- * Many callers of one client, each with one blocking put in flight: {@code evenkeel|etcd ADDRESSES
- * SECONDS CALLERS}. Prints writes per second, failed writes, and the live heap in bytes before and
- * after.
+ * Runs the workloads of {@code benches/clients/run.py} through a Java client, with a thread for each
+ * caller: {@code evenkeel|etcd ADDRESSES}.
  */
 public final class Benchmark {
-  private interface Writer {
-    void put(String key) throws Exception;
-  }
+  private static final int OWN_KEYS = 10;
+  private static final int BATCH_KEYS = 4;
 
-  private final LongAdder written = new LongAdder();
-  private final LongAdder failed = new LongAdder();
-  private volatile boolean isOver;
+  /** Values are random parts of this, so they do not compress. */
+  private static final byte[] NOISE = new byte[16 << 20];
 
-  public static void main(String[] args) throws InterruptedException {
-    if (args.length != 4 || !List.of("evenkeel", "etcd").contains(args[0])) {
-      System.err.println("usage: evenkeel|etcd HOST:PORT,… SECONDS CALLERS");
+  private Benchmark() {}
+
+  public static void main(String[] args) throws Exception {
+    if (args.length != 2 || !List.of("evenkeel", "etcd").contains(args[0])) {
+      System.err.println("usage: evenkeel|etcd HOST:PORT,…");
       System.exit(2);
     }
-    Duration time = Duration.ofSeconds(Long.parseLong(args[2]));
-    int callers = Integer.parseInt(args[3]);
-    if (args[0].equals("evenkeel")) {
-      try (var client = Client.builder().gateways(args[1]).build()) {
-        new Benchmark().run(key -> client.put(Bytes.of(key), Bytes.of(value())), time, callers);
-      }
-    } else {
-      String[] urls =
-          Stream.of(args[1].split(",", -1))
-              .map(address -> "http://" + address)
-              .toArray(String[]::new);
-      try (var client = io.etcd.jetcd.Client.builder().endpoints(urls).build()) {
-        KV records = client.getKVClient();
-        new Benchmark()
-            .run(
-                key ->
-                    records
-                        .put(ByteSequence.from(key, UTF_8), ByteSequence.from(value()))
-                        .get(15, SECONDS),
-                time,
-                callers);
-      }
-    }
-    System.exit(0);
-  }
-
-  private static byte[] value() {
-    byte[] value = new byte[256];
-    ThreadLocalRandom.current().nextBytes(value);
-    return value;
-  }
-
-  private void run(Writer writer, Duration time, int callers) throws InterruptedException {
-    List<Thread> threads =
-        IntStream.range(0, callers)
-            .mapToObj(caller -> new Thread(() -> write(writer, caller)))
-            .toList();
-    threads.forEach(Thread::start);
-    Thread.sleep(time.toMillis() / 2);
-    long heapBefore = liveHeap();
-    long writtenBefore = written.sum();
-    long began = System.nanoTime();
-    Thread.sleep(time.toMillis());
-    long perSecond =
-        Math.round((written.sum() - writtenBefore) * 1e9 / (double) (System.nanoTime() - began));
-    System.out.println(perSecond + " " + failed.sum() + " " + heapBefore + " " + liveHeap());
-    isOver = true;
-    for (Thread thread : threads) {
-      thread.join();
-    }
-  }
-
-  private void write(Writer writer, int caller) {
-    for (long count = 0; !isOver; count++) {
-      try {
-        writer.put("key-" + caller + "-" + count % 1000);
-        written.increment();
-      } catch (Exception e) {
-        failed.increment();
+    ThreadLocalRandom.current().nextBytes(NOISE);
+    var lines = new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
+    try (Store store =
+        args[0].equals("evenkeel") ? new EvenkeelStore(args[1]) : new EtcdStore(args[1])) {
+      for (String line = lines.readLine(); line != null; line = lines.readLine()) {
+        System.out.println(Measurement.parse(line).rate(store));
       }
     }
   }
 
-  /** What the heap's pools held when a collection ended, since the callers go on allocating. */
-  private static long liveHeap() {
-    System.gc();
-    return ManagementFactory.getMemoryPoolMXBeans().stream()
-        .filter(pool -> pool.getCollectionUsage() != null)
-        .mapToLong(pool -> pool.getCollectionUsage().getUsed())
-        .sum();
+  /** One line of the input. */
+  private record Measurement(
+      String workload, int callers, int valueBytes, int millis, int callsMin) {
+    static Measurement parse(String line) {
+      String[] words = line.split(" ", -1);
+      int[] numbers = Arrays.stream(words).skip(1).mapToInt(Integer::parseInt).toArray();
+      return new Measurement(words[0], numbers[0], numbers[1], numbers[2], numbers[3]);
+    }
+
+    double rate(Store store) throws Exception {
+      long began = System.nanoTime();
+      List<Callable<Integer>> tasks =
+          IntStream.range(0, callers)
+              .<Callable<Integer>>mapToObj(caller -> () -> repeat(store, caller, began))
+              .toList();
+      long calls = 0;
+      try (var threads = Executors.newFixedThreadPool(callers)) {
+        for (Future<Integer> count : threads.invokeAll(tasks)) {
+          calls += count.get();
+        }
+      }
+      return calls * 1e9 / (System.nanoTime() - began);
+    }
+
+    private int repeat(Store store, int caller, long began) throws Exception {
+      int count = 0;
+      while (count < callsMin || System.nanoTime() - began < millis * 1_000_000L) {
+        call(store, caller, count++);
+      }
+      return count;
+    }
+
+    private void call(Store store, int caller, int number) throws Exception {
+      String key = "own/" + caller + "/" + number % OWN_KEYS;
+      switch (workload) {
+        case "put" -> store.put(key, value());
+        case "get" -> store.get(key);
+        case "swap" -> store.swap(key, value());
+        case "batch" ->
+            store.batch(
+                IntStream.range(0, BATCH_KEYS).mapToObj(i -> "groups/" + caller + "/" + i).toList(),
+                value());
+        case "list" -> Store.require(store.count("own/" + caller + "/") == OWN_KEYS, "all records");
+        case "lock" -> store.lock("locks/" + caller);
+        case "session" -> store.session("sessions/" + caller, value());
+        default -> throw new IllegalArgumentException("there is no workload " + workload);
+      }
+    }
+
+    private byte[] value() {
+      int start = ThreadLocalRandom.current().nextInt(NOISE.length - valueBytes);
+      return Arrays.copyOfRange(NOISE, start, start + valueBytes);
+    }
   }
 }
