@@ -4,7 +4,7 @@
 #
 #   deploy/profiled-binary.sh [FLAG for rustc]...
 #
-# A write then needs a fifth less processor time. This takes two release builds with a minute of load between
+# A write then needs a fifth less processor time. This takes two release builds with two minutes of load between
 # them, on a separate cluster in a temporary folder and on free ports. It needs llvm-profdata, which is in
 # rustup's component llvm-tools.
 set -euo pipefail
@@ -41,7 +41,7 @@ export CARGO_BUILD_TARGET="$host"
 RUSTFLAGS="-C profile-generate=$work/seen" "$cargo" build --release --package evenkeel-cli --target-dir "$target/profiling" >&2
 evenkeel="$target/profiling/$host/release/evenkeel"
 
-printf 'A minute of load, for the compiler to learn from\n' >&2
+printf 'Two minutes of load, for the compiler to learn from\n' >&2
 export LLVM_PROFILE_FILE="$work/seen/%p-%m.profraw"
 "$evenkeel" dev --ports auto --data-dir "$work/cluster" > "$work/dev.log" 2>&1 &
 cluster=$!
@@ -59,6 +59,15 @@ eval "$(grep -o 'export EVENKEEL_.*' "$work/dev.log")"
 "$evenkeel" bench --clients 1 --seconds "$BENCH_S" >&2
 "$evenkeel" bench --clients 64 --seconds "$BENCH_S" --reads lease >&2
 "$evenkeel" bench --clients 8 --seconds "$BENCH_S" --streamed --in-flight 512 >&2
+"$evenkeel" bench --clients 64 --seconds "$BENCH_S" --calls >&2
+# The compiler optimises for size whatever it has not seen at work, so lists and watches need some load too.
+"$evenkeel" watch --prefix listed/ > /dev/null &
+watcher=$!
+seq --format '{"key": "listed/%05g", "value": "a value"}' 0 49999 > "$work/listed.jsonl"
+"$evenkeel" import "$work/listed.jsonl" --key key --value value >&2
+kill "$watcher"
+for group in $(seq --format %04g 0 999); do "$evenkeel" list --prefix "listed/$group" > /dev/null; done
+for _ in $(seq 10); do "$evenkeel" list --prefix listed/ > /dev/null; done
 # On a busy machine it may miss its own targets, which does not matter here.
 "$evenkeel" bench rebalance --rounds 3 >&2 || true
 stop

@@ -4,9 +4,9 @@
 #   deploy/release.sh [FOLDER]
 #
 # FOLDER defaults to target/dist, and must be new or empty. It stays empty unless every file was built.
-# Needs Cargo, Helm, dpkg-deb, binutils, Java 25 with Maven 3.10, and Python 3.15 or newer with venv and PyPI.
+# Needs Cargo with llvm-tools, Helm, dpkg-deb, binutils, Java 25 with Maven 3.10, and Python 3.15 or newer with venv and PyPI.
 #
-#   EVENKEEL_STATIC_BINARY  a ready binary, such as profiled-binary.sh builds (default: static-binary.sh builds one)
+#   EVENKEEL_STATIC_BINARY  a ready binary, such as static-binary.sh builds (default: profiled-binary.sh builds one)
 #   EVENKEEL_RELEASE_TAG    the git tag that is being released; it must be vVERSION
 set -euo pipefail
 root="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)"
@@ -97,8 +97,7 @@ mkdir -p "$folder"
 
 binary="${EVENKEEL_STATIC_BINARY:-}"
 if [ -z "$binary" ]; then
-    binary="$("$root/deploy/static-binary.sh")"
-    binary="$(cd "$root" && realpath "$binary")"
+    binary="$("$root/deploy/profiled-binary.sh")"
 fi
 if [ ! -f "$binary" ] || [ ! -x "$binary" ]; then
     fail "$binary: no such program; unset EVENKEEL_STATIC_BINARY to build one"

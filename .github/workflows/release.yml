@@ -16,7 +16,7 @@ jobs:
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 60
+    timeout-minutes: 120
     steps:
       - uses: actions/checkout@v6
         with:
@@ -27,6 +27,7 @@ jobs:
           EVENKEEL_RELEASE_TAG: ${{ github.ref_name }}
         run: |
           source .ci/steps.sh
+          rustup component add llvm-tools
           install_helm
           install_java
           deploy/release.sh

@@ -90,7 +90,9 @@ def install_etcd() -> Path:
 def build(interface: str) -> list[str | Path]:
     """Returns the command of its driver."""
     if interface == "rust":
-        execute("cargo", "build", "--release", "--quiet", "--package", "evenkeel-peers", "--features", "full")
+        # With both packages, it shares its dependencies with a release build of evenkeel.
+        packages = ("--package", "evenkeel-cli", "--package", "evenkeel-peers", "--features", "evenkeel-peers/full")
+        execute("cargo", "build", "--release", "--quiet", *packages, "--bin", "peers-load")
         return [TARGET / "release/peers-load", "driver"]
     if interface == "java":
         execute(ROOT / "clients/java/run", "build")
