@@ -152,6 +152,12 @@ def print_table(ratios: dict[Cell, list[float]], interfaces: list[str], workload
         print(f"| {WORKLOADS[workload]} | {'' if workload == 'lock' else SIZES[value_bytes]} |", " | ".join(entries), "|")
 
 
+def cpu_times() -> tuple[int, int]:
+    """The machine's steal and its whole CPU time so far, in ticks."""
+    ticks = [int(field) for field in Path("/proc/stat").read_text().split()[1:9]]
+    return ticks[-1], sum(ticks)
+
+
 def main(arguments: argparse.Namespace) -> None:
     arguments.workload = [name for name in WORKLOADS if name in (arguments.workload or WORKLOADS)]
     binaries = {"evenkeel": arguments.evenkeel.resolve(), "etcd": (arguments.etcd or install_etcd()).resolve()}
@@ -159,6 +165,7 @@ def main(arguments: argparse.Namespace) -> None:
         print(subprocess.check_output([binary, "--version"], text=True).splitlines()[0])
     commands = {interface: build(interface) for interface in arguments.interface or INTERFACES}
     ratios: dict[Cell, list[float]] = defaultdict(list)
+    before = cpu_times()
     for interface, command in commands.items():
         with ExitStack() as cleanup:
             ours, theirs = (
@@ -168,6 +175,8 @@ def main(arguments: argparse.Namespace) -> None:
             for cell, ratio in measure(interface, ours, theirs, arguments):
                 ratios[cell].append(ratio)
     print_table(ratios, list(commands), arguments.workload)
+    stolen, whole = (now - then for now, then in zip(cpu_times(), before, strict=True))
+    print(f"\nThe hypervisor took {stolen / whole:.0%} of the CPU time (steal).")
 
 
 if __name__ == "__main__":
