@@ -103,8 +103,8 @@ impl Replica {
         true
     }
 
-    /// Piggybacked votes count only if they are from the process that a check would reach. Another one with its node id may run on a
-    /// stale copy of the data directory.
+    /// Piggybacked votes count only if they are from the process that a check would reach. Another one with its
+    /// node id may run on a stale copy of the data directory.
     fn voter_of(&self, piggybacked: &pb::PiggybackedVotes, voters: &[Arc<Peer>]) -> Option<NodeId> {
         let peer = voters.iter().find(|peer| peer.node.0 == piggybacked.node_id)?;
         (peer.responding_process(self.lease) == Some(piggybacked.process)).then_some(peer.node)
