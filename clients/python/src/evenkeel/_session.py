@@ -50,7 +50,7 @@ class Session(Reader, Handle):
         self._is_closed = False
         gateways.holdings.add(self)
         self.lost.listen(self._wake)
-        spawn("session", self._keep_alive)
+        spawn("session", self._run)
 
     def put(self, key: Data, value: Data, *, expect: Condition = ANY) -> Written:
         return self._gateways.run(self._put(Put(key, value, expect, self._ttl)))
@@ -194,6 +194,15 @@ class Session(Reader, Handle):
                 self._gateways.holdings.in_background("session", partial(self._release, [held]))
                 raise
 
+    def _run(self) -> None:
+        try:
+            self._keep_alive()
+            self._await_expiry()
+        finally:
+            if self._home.is_here:
+                self._begin_close()
+                self._clean_up()
+
     def _keep_alive(self) -> None:
         attempts = 0
         while left := self._left():
@@ -209,7 +218,6 @@ class Session(Reader, Handle):
             # Records stay due after a failure, and while they are being rewritten.
             attempts += 1
             self.lost.wait(min(backoff(attempts), self._left() / 4))
-        self._await_expiry()
 
     def _await_expiry(self) -> None:
         """The holder of a lost session may still be stopping, so its records stay for as long as they were certain to."""
@@ -219,19 +227,26 @@ class Session(Reader, Handle):
             expiry = max((held.renewed + self._ttl for held in self._held.values()), default=0)
             while not self._is_closed and (left := expiry - now()) > 0:
                 self._changed.wait(min(left, LEASE_POLL_SECONDS))
-        self._begin_close()
 
     def _renew(self, records: list[Held], timeout: float) -> None:
         """If it is slow, the next does not wait for it (a hedged request). A proxy may have sent it to a dead gateway."""
+        has_ended = False
+
+        def renew() -> None:
+            nonlocal has_ended
+            self._apply(Touch, records, timeout, self._renewed)
+            has_ended = True
+            self._wake()
+
         try:
-            renewal = spawn("session", self._apply, Touch, records, timeout, self._renewed)
+            spawn("session", renew)
         except RuntimeError:
             # The process can start no thread, as while it exits.
-            self._apply(Touch, records, timeout, self._renewed)
-        else:
-            until = now() + self._ttl / 6
-            while renewal.is_alive() and not self.lost.is_set() and (wait := until - now()) > 0:
-                renewal.join(min(wait, LEASE_POLL_SECONDS))
+            renew()
+        until = now() + self._ttl / 6
+        with self._changed:
+            while not has_ended and not self.lost.is_set() and (wait := until - now()) > 0:
+                self._changed.wait(min(wait, LEASE_POLL_SECONDS))
 
     def _renewed(self, records: list[Held], changed: list[Held], sent: float) -> None:
         with self._changed:
@@ -273,12 +288,9 @@ class Session(Reader, Handle):
     def _begin_close(self) -> None:
         if self._home.is_here:
             with self._changed:
-                was_closed = self._is_closed
                 self._is_closed = True
                 self._changed.notify_all()
             self.lost.set()
-            if not was_closed:
-                spawn("session", self._clean_up)
 
     def _clean_up(self) -> None:
         while True:
