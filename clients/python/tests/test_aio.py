@@ -36,6 +36,45 @@ async def test_a_blocked_loop_keeps_the_lease_and_a_load_is_cancelled(name):
 
 
 @in_loop
+async def test_a_key_lock_passes_over_a_cancelled_waiter(name):
+    async with evenkeel.aio.Client() as client:
+        first = await client.lock_key(name, ttl=60)
+        cancelled, second = (asyncio.create_task(client.lock_key(name, ttl=60)) for _ in range(2))
+        with pytest.raises(evenkeel.LockTimeout):
+            await client.lock_key(name, wait=0.3)
+        cancelled.cancel()
+        await first.release()
+        async with await asyncio.wait_for(second, 30) as lock:
+            assert lock.token > first.token and cancelled.cancelled()
+        assert await client.get(name) is None
+
+
+@in_loop
+async def test_a_key_lock_that_is_cancelled_in_flight_is_released(name):
+    async with evenkeel.aio.Client() as client:
+        await client.get(name)
+        for turns in range(1, 12):
+            taking = asyncio.create_task(client.lock_key(name, ttl=300))
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            if not taking.cancel():
+                await taking.result().release()
+            async with client.lock_key(name, wait=30) as lock:
+                assert lock.is_held
+
+
+@in_loop
+async def test_closing_ends_the_wait_for_a_key_lock(client, name):
+    with client.lock_key(name, ttl=60):
+        async with evenkeel.aio.Client() as waiter:
+            waiting = asyncio.create_task(waiter.lock_key(name))
+            with pytest.raises(evenkeel.LockTimeout):
+                await waiter.lock_key(name, wait=0.3)
+        with pytest.raises(evenkeel.Closed):
+            await asyncio.wait_for(waiting, 30)
+
+
+@in_loop
 async def test_a_watch_advances_under_waits_shorter_than_a_round_trip(name):
     async with evenkeel.aio.Client() as client, client.watch(name) as watch:
         await client.put(name, "v")

@@ -5,6 +5,7 @@ import random
 import sys
 import time
 from collections.abc import Callable, Generator
+from concurrent.futures import Future
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
@@ -147,16 +148,22 @@ class Doubt:
     since: float | None = None
 
 
-@dataclass
-class Probe:
-    """Its result is whether a gateway accepts only TLS."""
-
-    address: str
-    timeout: float
+# Yields attempts to make, functions that block and raise nothing, and seconds to sleep.
+type Steps[T] = Generator[Attempt | Callable[[], None] | float, Any, T]
 
 
-# Yields attempts and probes to make, and seconds to sleep.
-type Steps[T] = Generator[Attempt | Probe | float, Any, T]
+def blocking[T](work: Callable[[], T]) -> Steps[T]:
+    """Lets the asyncio client run `work` in a thread. That goes on if the call is cancelled."""
+    done: Future[T] = Future()
+
+    def run() -> None:
+        try:
+            done.set_result(work())
+        except Exception as error:  # noqa: BLE001  # the caller gets it
+            done.set_exception(error)
+
+    yield run
+    return done.result()
 
 
 class Calls:
@@ -311,7 +318,8 @@ class Calls:
             return None
         if self.settings.pem:
             return _tls_problem.explain(status.message)
-        return _tls_problem.ONLY_TLS if timeout > 0 and (yield Probe(address, timeout)) else None
+        probe = partial(_tls_problem.accepts_only_tls, address, timeout)
+        return _tls_problem.ONLY_TLS if timeout > 0 and (yield from blocking(probe)) else None
 
     def _await(self, attempt: Attempt, sent: float) -> Steps[tuple[bytes | Status, GetRequest | WriteRequest | None]]:
         """Returns the result, and the streamed form for the call's next attempt."""

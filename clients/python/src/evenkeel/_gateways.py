@@ -11,7 +11,7 @@ from typing import Any, Self, cast
 import grpc
 
 from evenkeel import errors
-from evenkeel._calls import Attempt, Calls, Probe, Route, Steps, now
+from evenkeel._calls import Attempt, Calls, Route, Steps, now
 from evenkeel._connections import Connection, Connections
 from evenkeel._grpcio_private import close_channel
 from evenkeel._handle import Handle
@@ -24,7 +24,6 @@ from evenkeel._shared_streams import Carrier, SharedStreams
 from evenkeel._status import CLOSED, DISCONNECTED, Status
 from evenkeel._streams import ENDED, Feed
 from evenkeel._threads import is_uwsgi_master, may_keep_threads, need_threads, spawn
-from evenkeel._tls_problem import accepts_only_tls
 from evenkeel._watchdog import Watchdog
 
 
@@ -251,8 +250,8 @@ class Gateways:
                 home.check()
                 if isinstance(step, Attempt):
                     result = self.send(step)
-                elif isinstance(step, Probe):
-                    result = accepts_only_tls(step.address, step.timeout)
+                elif callable(step):
+                    step()
                 else:
                     time.sleep(step)
 

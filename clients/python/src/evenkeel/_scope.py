@@ -15,8 +15,10 @@ class Scope(Store):
 
     def lock_key(self, key: Data, ttl: float = 10, wait: float | None = None) -> KeyLock:
         """As `Client.lock`, for any number of names: the lock is the record `key`. Waiters get it in no order."""
-        return Contender(self._gateways, self._operations, key, process_name(), ttl).acquire(KeyLock, Wait(wait))
+        contender = Contender(self._gateways, self._operations, key, process_name(), ttl)
+        return self._gateways.run(contender.acquire(KeyLock, Wait(wait)))
 
     def campaign(self, key: Data, value: Data, ttl: float = 10, wait: float | None = None) -> Leadership:
         """Returns once this process leads the election `key`: it holds that key lock, whose record has `value`."""
-        return Contender(self._gateways, self._operations, key, value, ttl).acquire(Leadership, Wait(wait))
+        contender = Contender(self._gateways, self._operations, key, value, ttl)
+        return self._gateways.run(contender.acquire(Leadership, Wait(wait)))

@@ -2,12 +2,13 @@
 
 import logging
 import threading
-import time
+from functools import partial
 from typing import Self
 
 from evenkeel import errors
-from evenkeel._calls import Wait, backoff
+from evenkeel._calls import Steps, Wait, backoff, blocking
 from evenkeel._gateways import Gateways, Stream
+from evenkeel._home import Lost
 from evenkeel._operations import Guard, Operations
 from evenkeel._session import Session
 from evenkeel._store import Store
@@ -61,51 +62,41 @@ class Contender:
 
     def __init__(self, gateways: Gateways, operations: Operations, key: Data, value: Data, ttl: float) -> None:
         self._gateways, self._operations, self._take = gateways, operations, _TakeLock(key, value, ttl)
-        self._key, self._is_abandoned = to_bytes(key), False
-        self._session = Session(gateways, operations, ttl)
+        self._key = to_bytes(key)
         self._leaders: Stream[Leader | None] | None = None
 
-    def abandon(self) -> None:
-        """Ends `acquire` from another thread, or releases what it has got."""
-        self._is_abandoned = True
-        self._session._begin_close()
-
-    def acquire[L: KeyLock](self, kind: type[L], wait: Wait) -> L:
+    def acquire[L: KeyLock](self, kind: type[L], wait: Wait) -> Steps[L]:
         failures = 0
-        try:
-            while not self._is_abandoned:
-                try:
-                    if lock := self._contend(kind, wait):
-                        return lock
-                except errors._PASSING as error:
-                    if wait.left() == 0:
-                        raise
-                    if self._is_abandoned:
-                        break
-                    _log.warning("still waiting for the lock %r: %s", self._key, error)
-                    # An attempt in doubt is settled first, so that they do not pile up in an outage.
-                    self._session._begin_close()
-                    if not self._session._over.wait(wait.left()):
-                        raise
-                    failures += 1
-                    time.sleep(wait.at_most(backoff(failures)))
-                self._session = Session(self._gateways, self._operations, self._take.ttl)
-            raise errors.Closed("the wait for the lock was abandoned")
-        except BaseException:
-            self.abandon()
-            raise
+        while True:
+            session = Session(self._gateways, self._operations, self._take.ttl)
+            lock = None
+            try:
+                if lock := (yield from self._contend(session, kind, wait)):
+                    return lock
+            except errors._PASSING as error:
+                if wait.left() == 0:
+                    raise
+                _log.warning("still waiting for the lock %r: %s", self._key, error)
+                # An attempt in doubt is settled first, so that they do not pile up in an outage.
+                session._begin_close()
+                if not (yield from blocking(partial(session._over.wait, wait.left()))):
+                    raise
+                failures += 1
+                yield wait.at_most(backoff(failures))
+            finally:
+                if not lock:
+                    session._begin_close()
 
-    def _contend[L: KeyLock](self, kind: type[L], wait: Wait) -> L | None:
+    def _contend[L: KeyLock](self, session: Session, kind: type[L], wait: Wait) -> Steps[L | None]:
         """Returns `None` if the session was closed."""
-        session = self._session
         session.lost.listen(self._stop_observing)
         while not session._is_closed:
             try:
-                written = self._gateways.run(session._put(self._take, wait.for_call()))
+                written = yield from session._put(self._take, wait.for_call())
             except errors.PreconditionFailed:
                 if wait.left() == 0:
                     raise wait.timed_out(self._take.key) from None
-                self._await_vacancy(wait)
+                yield from blocking(partial(self._await_vacancy, session.lost, wait))
                 continue
             except errors.Fenced:
                 if session._is_closed:
@@ -121,9 +112,8 @@ class Contender:
         if self._leaders:
             self._leaders.close()
 
-    def _await_vacancy(self, wait: Wait) -> None:
+    def _await_vacancy(self, lost: Lost, wait: Wait) -> None:
         """Returns early if the wait is over, or the session closed."""
-        lost = self._session.lost
         leaders = self._leaders = Stream(self._gateways, LeaderFeed(self._gateways.calls, self._key, any_record=True))
         timer = threading.Timer(wait.at_most(_OBSERVE_SECONDS), leaders.close)
         timer.daemon = True

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, Self, cast
 import grpc
 
 from evenkeel import _gateways, errors
-from evenkeel._calls import Attempt, Calls, Probe, Steps, now
+from evenkeel._calls import Attempt, Calls, Steps, now
 from evenkeel._connections import Connection, Connections
 from evenkeel._home import Home
 from evenkeel._process import this_process
@@ -19,7 +19,6 @@ from evenkeel._request_stream import Outcome
 from evenkeel._shared_streams import Carrier, SharedStreams
 from evenkeel._status import CLOSED, DISCONNECTED, UNSENT, Status
 from evenkeel._streams import ENDED, Feed
-from evenkeel._tls_problem import accepts_only_tls
 from evenkeel.aio._across_threads import exchange_across_threads
 from evenkeel.aio._backlog import Backlog
 from evenkeel.aio._handles import Handle, in_thread, wake
@@ -310,8 +309,8 @@ class Gateways:
                     return cast("T", done.value)
                 if isinstance(step, Attempt):
                     result = await self._send(step)
-                elif isinstance(step, Probe):
-                    result = await asyncio.to_thread(accepts_only_tls, step.address, step.timeout)
+                elif callable(step):
+                    await in_thread(step, lambda: None)
                 else:
                     await asyncio.sleep(step)
 

@@ -8,7 +8,7 @@ from evenkeel import _scope
 from evenkeel._calls import Wait
 from evenkeel._lease import process_name
 from evenkeel.aio._gateways import Gateways
-from evenkeel.aio._handles import Handle, LoopLost, in_thread, opens
+from evenkeel.aio._handles import Handle, LoopLost, opens
 from evenkeel.aio._store import Reader, Store
 from evenkeel.key_lock import Contender
 from evenkeel.records import ANY, Condition, Data, Put, Written
@@ -84,4 +84,4 @@ class Scope(Store):
 
     async def _acquire_key(self, key: Data, value: Data, ttl: float, wait: Wait) -> evenkeel.KeyLock:
         contender = Contender(self._blocking._gateways, self._operations, key, value, ttl)
-        return await in_thread(lambda: contender.acquire(evenkeel.KeyLock, wait), contender.abandon)
+        return await self._gateways.run(contender.acquire(evenkeel.KeyLock, wait))
