@@ -70,6 +70,7 @@ struct Part {
 impl Reading<'_> {
     pub(super) async fn read(&self) -> Result<Parts, Refusal> {
         let (mut sources, mut asked) = (self.sources(), FuturesUnordered::new());
+        let bytes_max = self.bytes_max.min(PAGE_BYTES_MAX);
         let (mut parts, mut fresh, mut fresh_bytes) = (Parts::default(), Vec::new(), 0);
         loop {
             // Once the page has to end with its last record, only what precedes that can still get into it.
@@ -84,12 +85,11 @@ impl Reading<'_> {
             fresh.push(page);
             // All of them together may hold far more than a page, but each merge goes through a whole one.
             if fresh.len() == FAN_OUT_MAX || fresh_bytes >= PAGE_BYTES_MAX {
-                parts.merged =
-                    merge(parts.merged, std::mem::take(&mut fresh), self.page_size, PAGE_BYTES_MAX);
+                parts.merged = merge(parts.merged, std::mem::take(&mut fresh), self.page_size, bytes_max);
                 fresh_bytes = 0;
             }
         }
-        parts.merged = merge(parts.merged, fresh, self.page_size, PAGE_BYTES_MAX);
+        parts.merged = merge(parts.merged, fresh, self.page_size, bytes_max);
         Ok(parts)
     }
 
