@@ -82,6 +82,10 @@ pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "
 /// many requests share.
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
+/// The largest HTTP/2 frame between servers. Reading a frame costs two system calls, and a frame of this size is still
+/// sent in one piece.
+pub const HTTP2_FRAME_BYTES_MAX: u32 = 60 << 10;
+
 /// Largest encoded command that a broker accepts. A command travels to brokers, and between them, in one
 /// message of at most [`MESSAGE_BYTES_MAX`], together with others that are waiting; one that did not fit
 /// could never be replicated. The gateways' limits keep what clients may send far below this.

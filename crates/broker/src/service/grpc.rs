@@ -48,9 +48,6 @@ const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 /// The same for all streams of a connection together: more than its snapshots fill, so that replication and
 /// votes do not wait for them.
 const CONNECTION_WINDOW_BYTES: u32 = (CONCURRENT_SNAPSHOTS_MAX as u32 + 2) * STREAM_WINDOW_BYTES;
-/// The largest HTTP/2 frame that peers may send. Reading a frame costs two system calls, and a frame of this
-/// size is still sent in one piece.
-const FRAME_BYTES_MAX: u32 = 60 << 10;
 /// A peer that vanished is noticed within two of these.
 const KEEPALIVE: Duration = Duration::from_secs(5);
 
@@ -76,7 +73,7 @@ fn server() -> Server {
         .max_concurrent_streams(Some(STREAMS_PER_CONNECTION_MAX))
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .max_frame_size(FRAME_BYTES_MAX)
+        .max_frame_size(evenkeel_protocol::HTTP2_FRAME_BYTES_MAX)
         .http2_keepalive_interval(Some(KEEPALIVE))
         .http2_keepalive_timeout(Some(KEEPALIVE))
         .http2_max_pending_accept_reset_streams(Some(RESET_STREAMS_MAX))

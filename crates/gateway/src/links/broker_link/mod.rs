@@ -23,8 +23,8 @@ use evenkeel_protocol::internal::v1::{
     Refused, TaggedGet, Write, broker_get_response, broker_list_response,
 };
 use evenkeel_protocol::{
-    AgentPrefix, Backoff, Dialer, MESSAGE_BYTES_MAX, NodeId, PartitionId, PrefixedChannel, ReadVotes,
-    wire_version,
+    AgentPrefix, Backoff, Dialer, HTTP2_FRAME_BYTES_MAX, MESSAGE_BYTES_MAX, NodeId, PartitionId,
+    PrefixedChannel, ReadVotes, wire_version,
 };
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
@@ -148,6 +148,7 @@ impl BrokerLink {
         let endpoint = endpoint
             .connect_timeout(CONNECT_TIMEOUT)
             .tcp_nodelay(true)
+            .max_frame_size(HTTP2_FRAME_BYTES_MAX)
             .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
             .keep_alive_timeout(KEEPALIVE_TIMEOUT)
             .keep_alive_while_idle(true)
