@@ -121,7 +121,8 @@ impl Brokers for ControllerAdapter {
 #[tonic::async_trait]
 impl SystemGroup for ControllerAdapter {
     async fn get(&self, key: Bytes, deadline: Instant) -> Result<Option<Record>, Unavailable> {
-        let request = BrokerGetRequest { partition_id: SYSTEM_GROUP.0, key, stale: false };
+        let request =
+            BrokerGetRequest { partition_id: SYSTEM_GROUP.0, key, stale: false, value_bytes_max: 0 };
         let found = self.router.read(SYSTEM_GROUP, false, true, deadline, |broker, until| {
             let request = request.clone();
             async move { broker.get(request, Origin::Exempt, until).await }

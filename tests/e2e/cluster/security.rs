@@ -286,7 +286,12 @@ fn broker_service(
 }
 
 fn broker_get() -> evenkeel_protocol::internal::v1::BrokerGetRequest {
-    evenkeel_protocol::internal::v1::BrokerGetRequest { partition_id: 1, key: "k".into(), stale: true }
+    evenkeel_protocol::internal::v1::BrokerGetRequest {
+        partition_id: 1,
+        key: "k".into(),
+        stale: true,
+        value_bytes_max: 0,
+    }
 }
 
 /// Opens the peer stream over which brokers replicate.

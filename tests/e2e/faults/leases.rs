@@ -66,7 +66,7 @@ async fn lease_reads_use_the_followers_shorter_lease() {
     open.send_replace(false);
     cluster.wait_for("another leader", |seen| leaders(seen).get(&1).is_some_and(|node| *node != 0)).await;
     client.put("k", "new", None).await.unwrap();
-    let get = BrokerGetRequest { partition_id: 1, key: "k".into(), stale: false };
+    let get = BrokerGetRequest { partition_id: 1, key: "k".into(), stale: false, value_bytes_max: 0 };
     let response = cluster.broker_service(0).get(get).await.unwrap().into_inner().result;
     assert!(matches!(response, Some(HttpResponse::NotLeader(_))), "{response:?}");
 }

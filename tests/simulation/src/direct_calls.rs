@@ -106,7 +106,12 @@ async fn read(shared: Shared, node: usize, partition: u32, key: String) {
     let operation = shared.lock().ledger(partition).call(READER, &key, Request::Get);
     shared.lock().count("reads from deposed leaders");
     let before = superseded(&shared, partition, node);
-    let get = BrokerGetRequest { partition_id: partition, key: key.clone().into(), stale: false };
+    let get = BrokerGetRequest {
+        partition_id: partition,
+        key: key.clone().into(),
+        stale: false,
+        value_bytes_max: 0,
+    };
     let Ok(Ok(reply)) = timeout(Duration::from_secs(2), client.get(get)).await else { return };
     let was_superseded = before.is_some() && before == superseded(&shared, partition, node);
     let mut checker = shared.lock();

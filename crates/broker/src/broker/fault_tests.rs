@@ -242,7 +242,12 @@ impl Cluster {
     }
 
     async fn read(&self, leader: usize) -> Option<Get> {
-        let get = pb::BrokerGetRequest { partition_id: PARTITION, key: "k".into(), stale: false };
+        let get = pb::BrokerGetRequest {
+            partition_id: PARTITION,
+            key: "k".into(),
+            stale: false,
+            value_bytes_max: 0,
+        };
         BrokerClient::new(self.channel(leader)).get(get).await.unwrap().into_inner().result
     }
 

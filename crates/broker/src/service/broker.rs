@@ -62,8 +62,8 @@ impl broker_server::Broker for BrokerService {
         request: Request<pb::BrokerGetRequest>,
     ) -> Result<Response<pb::BrokerGetResponse>, Status> {
         use pb::broker_get_response::Result as R;
-        let pb::BrokerGetRequest { partition_id, key, stale } = request.into_inner();
-        let read = move |reader: &PartitionReader| gets::read_one(reader, &key);
+        let pb::BrokerGetRequest { partition_id, key, stale, value_bytes_max } = request.into_inner();
+        let read = move |reader: &PartitionReader| gets::read_one(reader, &key, value_bytes_max);
         let result = match self.readable(partition_id, stale).await {
             Err(ReadRefusal::NotLeader(n)) => R::NotLeader(n),
             Err(ReadRefusal::Refused(r)) => R::Refused(r),

@@ -36,6 +36,8 @@ const QUEUE_SHARE: u32 = 4;
 pub struct Get {
     pub tag: u64,
     pub key: Bytes,
+    /// As in [`pb::BrokerGetRequest`].
+    pub value_bytes_max: u32,
     /// The deadline for getting a slot. [`Self::start_waiting`] moves it closer.
     slot_deadline: Instant,
     /// The caller's deadline.
@@ -44,9 +46,10 @@ pub struct Get {
 
 impl Get {
     /// A get that has just arrived, with a timeout of `wait_ms`.
-    pub fn new(tag: u64, key: Bytes, now: Instant, wait_ms: u32) -> Self {
+    pub fn new(tag: u64, request: pb::BrokerGetRequest, now: Instant, wait_ms: u32) -> Self {
         let until = now + Duration::from_millis(wait_ms.into());
-        Self { tag, key, slot_deadline: until, until }
+        let pb::BrokerGetRequest { key, value_bytes_max, .. } = request;
+        Self { tag, key, value_bytes_max, slot_deadline: until, until }
     }
 
     /// Starts the wait for a slot, once the replica may be read.
@@ -204,7 +207,7 @@ mod tests {
     /// Asks for a record of `bytes` bytes.
     async fn get(queue: Arc<ResponseQueue>, tag: u64, bytes: usize) {
         let wait_ms = WAIT.as_millis() as u32;
-        let mut gets = [Get::new(tag, Bytes::new(), Instant::now(), wait_ms)];
+        let mut gets = [Get::new(tag, Default::default(), Instant::now(), wait_ms)];
         gets[0].start_waiting(Instant::now());
         if let Some((0, slot)) = queue.slot(&gets, false).await {
             // Reading takes time, and starts for all gets that have a slot.
@@ -250,7 +253,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn cached_records_are_served_while_the_disk_hangs() {
         let (queue, frames) = open();
-        let get = [Get::new(1, Bytes::new(), Instant::now(), WAIT.as_millis() as u32)];
+        let get = [Get::new(1, Default::default(), Instant::now(), WAIT.as_millis() as u32)];
         let mut reading = Vec::new();
         for _ in 0..SLOTS_MAX {
             reading.push(queue.slot(&get, false).await.unwrap());
@@ -265,7 +268,7 @@ mod tests {
     async fn gets_behind_a_hung_disk_are_refused_in_time() {
         let (queue, frames) = open();
         let _hangs = Arc::clone(&queue.others.free).acquire_many_owned(SLOTS_MAX).await;
-        let mut get = [Get::new(1, Bytes::new(), Instant::now(), WAIT.as_millis() as u32)];
+        let mut get = [Get::new(1, Default::default(), Instant::now(), WAIT.as_millis() as u32)];
         get[0].start_waiting(Instant::now());
         assert!(timeout_at(Instant::now() + WAIT, queue.slot(&get, false)).await.unwrap().is_none());
         let refused = pin!(frames).next().await.unwrap();
@@ -275,7 +278,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn waiting_for_a_leader_leaves_time_to_wait_for_a_slot() {
         let (queue, _frames) = open();
-        let mut get = [Get::new(1, Bytes::new(), Instant::now(), WAIT.as_millis() as u32)];
+        let mut get = [Get::new(1, Default::default(), Instant::now(), WAIT.as_millis() as u32)];
         advance(WAIT / 2).await;
         get[0].start_waiting(Instant::now());
         let all = Arc::clone(&queue.others.free).acquire_many_owned(SLOTS_MAX).await;

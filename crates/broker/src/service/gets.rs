@@ -79,7 +79,7 @@ impl Getter {
             // An empty get is treated as one for an unknown partition.
             let get = get.unwrap_or_default();
             let (gets, spans) = sorted.entry((get.partition_id, get.stale)).or_default();
-            gets.push(Get::new(tag, get.key, now, wait_ms));
+            gets.push(Get::new(tag, get, now, wait_ms));
             spans.extend(span_of_read("Gets", &traceparent));
         }
         let piggybacked = piggybacked.map(Arc::new);
@@ -175,11 +175,18 @@ fn are_cached(reader: &PartitionReader, gets: &[Get]) -> bool {
     gets.iter().all(|get| reader.is_cached(&get.key))
 }
 
-pub fn read_one(reader: &PartitionReader, key: &[u8]) -> GetResult {
+/// Leaves out a record whose value is above `value_bytes_max`, unless that is 0.
+pub fn read_one(reader: &PartitionReader, key: &[u8], value_bytes_max: u32) -> GetResult {
     if let Some(refusal) = misrouted(reader, key) {
         return GetResult::Refused(refusal);
     }
-    match reader.find(key) {
+    let within_limit = |found: pb::Found| match &found.record {
+        Some(record) if value_bytes_max > 0 && record.value.len() > value_bytes_max as usize => {
+            pb::Found { record: None, is_too_large: true, ..found }
+        }
+        _ => found,
+    };
+    match reader.find(key).map(within_limit) {
         // A split may have taken the key, and swept its record, meanwhile.
         Ok(found) => misrouted(reader, key).map_or(GetResult::Found(found), GetResult::Refused),
         Err(error) => GetResult::Refused(refused(Reason::Storage, error.to_string())),
@@ -199,7 +206,7 @@ pub fn not_served(why: pb::Misrouted) -> pb::Refused {
 fn read_some(reader: &PartitionReader, gets: &[Get]) -> (usize, Vec<pb::TaggedGetResponse>) {
     let (mut bytes, mut responses) = (0, Vec::with_capacity(gets.len()));
     for get in gets {
-        let result = read_one(reader, &get.key);
+        let result = read_one(reader, &get.key, get.value_bytes_max);
         let tagged = tagged(get.tag, result);
         bytes += tagged.encoded_len();
         responses.push(tagged);

@@ -20,6 +20,7 @@ use futures::{StreamExt, TryStreamExt};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::{Request, Response, Status};
 
+use super::reads::GetOptions;
 use super::router::Router;
 use super::service::{Messages, RecordsService};
 use super::sessions::{Action, still_held};
@@ -161,7 +162,7 @@ impl RecordsService {
             rights.check(Role::Write, &lock.key)?;
             self.router.require_uuid(deadline).await?;
             // An ordinary record would get a new revision, and its holder would lose it.
-            let (_, found) = self.router.get(&lock.key, false, rights.origin(), deadline).await?;
+            let (_, found) = self.router.get(&lock.key, GetOptions::default(), rights.origin(), deadline).await?;
             if found.lock_token == 0 && found.record.is_some_and(|record| record.revision == lock.revision) {
                 let problem = "the record is an ordinary one, such as a restored lock, and nothing was written; resign, \
                                and campaign again";
@@ -268,7 +269,8 @@ async fn read_leader(
     request: &ObserveRequest,
 ) -> Result<ObserveResponse, Refusal> {
     let deadline = Instant::now() + router.park_timeout;
-    let (partition, found) = router.get(&request.key, false, Origin::Exempt, deadline).await?;
+    let (partition, found) =
+        router.get(&request.key, GetOptions::default(), Origin::Exempt, deadline).await?;
     router.restore_gate.admit(origin, Scope::Partition(partition), deadline).await?;
     let leader = found.record.filter(|_| found.lock_token != 0 || request.any_record);
     Ok(ObserveResponse { leader, token: found.lock_token, unchanged: false })

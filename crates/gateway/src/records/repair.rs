@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep};
 
 use super::colocations::Colocations;
 use super::misplaced::{Misplaced, Scan, TIMEOUT};
+use super::reads::GetOptions;
 use super::router::Router;
 use super::writes::Write;
 use crate::links::limiter::Origin;
@@ -106,7 +107,8 @@ async fn copy_home(router: &Router, Misplaced { record, home }: &Misplaced) -> R
         written => return written.map(|_| true),
     }
     // An interrupted repair may have copied it.
-    let (read_in, found) = router.get(&record.key, false, Origin::Exempt, Instant::now() + TIMEOUT).await?;
+    let (read_in, found) =
+        router.get(&record.key, GetOptions::default(), Origin::Exempt, Instant::now() + TIMEOUT).await?;
     Ok(read_in == *home && found.record.is_some_and(|at_home| is_copy(&at_home, record)))
 }
 

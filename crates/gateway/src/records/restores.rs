@@ -143,7 +143,7 @@ impl RestoreFollower {
     ) -> Result<Option<T>, Refusal> {
         let found = self.router.read(SYSTEM_GROUP, stale, true, deadline, |broker, until| {
             let key = Bytes::from_static(key.as_bytes());
-            let ask = BrokerGetRequest { partition_id: SYSTEM_GROUP.0, key, stale };
+            let ask = BrokerGetRequest { partition_id: SYSTEM_GROUP.0, key, stale, value_bytes_max: 0 };
             async move { broker.get(ask, Origin::Exempt, until).await }
         });
         // Boxed because it is large.

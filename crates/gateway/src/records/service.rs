@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Extensions, Request, Response, Status};
 
 use super::cluster_identity;
-use super::reads::batch;
+use super::reads::{GetOptions, batch};
 use super::router::Router;
 use super::watches::feed::Feeds;
 use super::watches::{self, Watch, delivery};
@@ -301,7 +301,10 @@ impl RecordsService {
         let request = request.into_inner();
         let mut permit = None;
         self.run_unary(rights.connection.as_ref(), async {
-            let found = self.find(rights, request, deadline).await?;
+            let found =
+                self.find(rights, request, 0, deadline).await?.ok_or_else(|| Refusal::BrokerMisbehaved {
+                    detail: "it has left out a record, although it had no limit".into(),
+                })?;
             let bytes = found.record.as_ref().map_or(0, |record| record.value.len());
             permit = self.responses.try_acquire(bytes, connection)?;
             self.count_bytes(rights, &found);
@@ -312,20 +315,23 @@ impl RecordsService {
     }
 
     /// Carries out a get whose key the caller may read, and which has its permit.
+    /// `None` if the broker has left the record out, because its value is above a `value_bytes_max` other than 0.
     pub(super) async fn find(
         &self,
         rights: &Rights,
         request: GetRequest,
+        value_bytes_max: u32,
         deadline: Instant,
-    ) -> Result<GetResponse, Refusal> {
+    ) -> Result<Option<GetResponse>, Refusal> {
         self.limits.check_key(&request.key, "key")?;
         let stale = request.consistency() == Consistency::Stale;
         // A slice would keep the whole message in memory while the partition has no leader.
         let key = Bytes::copy_from_slice(&request.key);
         drop(request);
-        let (partition, found) = self.router.get(&key, stale, rights.origin(), deadline).await?;
+        let options = GetOptions { stale, value_bytes_max };
+        let (partition, found) = self.router.get(&key, options, rights.origin(), deadline).await?;
         self.note_read(stale, rights.connection.as_ref());
-        Ok(GetResponse { record: found.record, partition_id: partition.0 })
+        Ok((!found.is_too_large).then_some(GetResponse { record: found.record, partition_id: partition.0 }))
     }
 
     pub(crate) async fn list(

@@ -571,7 +571,10 @@ impl FakeCluster {
                     _ => state.gets[node as usize] += 1,
                 }
                 let partition = &state.partitions[request.partition_id as usize];
-                let found = pb::Found { record: partition.records.get(&request.key).cloned(), lock_token: 0 };
+                let mut record = partition.records.get(&request.key).cloned();
+                let limit = request.value_bytes_max as usize;
+                let is_too_large = record.take_if(|record| limit > 0 && record.value.len() > limit).is_some();
+                let found = pb::Found { record, lock_token: 0, is_too_large };
                 match partition.refuses_key(request.partition_id, &request.key) {
                     Some(refused) => pb::broker_get_response::Result::Refused(refused),
                     None => pb::broker_get_response::Result::Found(found),

@@ -141,7 +141,11 @@ impl PartitionReader {
         })?;
         let Some(stored) = stored else { return Ok(Found::default()) };
         let lock_token = stored.lock.map_or(0, |lock| lock.token);
-        Ok(Found { record: Some(self.record(Bytes::copy_from_slice(key), stored)), lock_token })
+        Ok(Found {
+            record: Some(self.record(Bytes::copy_from_slice(key), stored)),
+            lock_token,
+            is_too_large: false,
+        })
     }
 
     /// The records of those keys that exist, in their order, as of one log index. If several exceed `bytes_max`, the

@@ -123,7 +123,12 @@ async fn unconfirmed_watches_take_no_read_permits() {
             tokio::spawn(async move { broker.watch(watch).await });
         }
         sleep(Duration::from_millis(50)).await;
-        let get = pb::BrokerGetRequest { partition_id: PARTITION, key: "k".into(), stale: true };
+        let get = pb::BrokerGetRequest {
+            partition_id: PARTITION,
+            key: "k".into(),
+            stale: true,
+            value_bytes_max: 0,
+        };
         broker.get(get).await.unwrap().into_inner().result
     };
     tokio::select! {
@@ -141,7 +146,12 @@ async fn cached_records_are_read_without_a_permit() {
         sleep(Duration::from_millis(10)).await;
         let get = |stale| pb::TaggedGet {
             tag: u64::from(stale),
-            get: Some(pb::BrokerGetRequest { partition_id: PARTITION, key: "k".into(), stale }),
+            get: Some(pb::BrokerGetRequest {
+                partition_id: PARTITION,
+                key: "k".into(),
+                stale,
+                value_bytes_max: 0,
+            }),
             wait_ms: 10_000,
             ..Default::default()
         };
@@ -154,6 +164,23 @@ async fn cached_records_are_read_without_a_permit() {
     tokio::select! {
         read = read => assert!(matches!(read, Some((1, Some(Get::Found(_))))), "{read:?}"),
         response = cluster.write(0) => unreachable!("nobody else has saved it: {response:?}"),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_get_leaves_out_a_value_above_its_limit() {
+    let cluster = Cluster::start(3).await;
+    let put = BatchPut { key: "k".into(), value: "abc".into(), precondition: None, ttl_ms: None };
+    cluster.write_command(0, &command(Operation::Put(put))).await;
+    for (value_bytes_max, is_sent) in [(0, true), (2, false), (3, true)] {
+        let get =
+            pb::BrokerGetRequest { partition_id: PARTITION, key: "k".into(), stale: false, value_bytes_max };
+        let get = pb::TaggedGet { get: Some(get), wait_ms: 10_000, ..Default::default() };
+        let frames = iter([pb::GetFrame { gets: vec![get], piggybacked: None }]).chain(pending());
+        let responses = BrokerClient::new(cluster.channel(0)).gets(frames).await;
+        let mut frame = responses.unwrap().into_inner().message().await.unwrap().unwrap();
+        let Some(Get::Found(found)) = frame.responses.remove(0).response.unwrap().result else { panic!() };
+        assert_eq!((found.record.is_some(), found.is_too_large), (is_sent, !is_sent), "{value_bytes_max}");
     }
 }
 
@@ -174,7 +201,12 @@ async fn piggybacked_votes_confirm_a_read_only_with_the_leaders_vote_and_the_pee
     let frames = changes.into_iter().zip(0..).map(|(change, tag)| {
         let mut piggybacked = votes(&[PARTITION].into()).unwrap();
         change(&mut piggybacked);
-        let get = pb::BrokerGetRequest { partition_id: PARTITION, key: "k".into(), stale: false };
+        let get = pb::BrokerGetRequest {
+            partition_id: PARTITION,
+            key: "k".into(),
+            stale: false,
+            value_bytes_max: 0,
+        };
         let get = pb::TaggedGet { tag, get: Some(get), wait_ms: 60_000, ..Default::default() };
         pb::GetFrame { gets: vec![get], piggybacked: Some(piggybacked) }
     });

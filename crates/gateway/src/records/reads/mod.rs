@@ -28,12 +28,19 @@ use crate::restore_gate::Scope;
 /// Only the leader can serve other reads, and asking it again would just add to its load.
 pub(super) const STALE_ATTEMPT_MAX: Duration = Duration::from_secs(1);
 
+/// As in [`BrokerGetRequest`]. The default is a linearizable read of a record of any size.
+#[derive(Clone, Copy, Default)]
+pub(super) struct GetOptions {
+    pub(super) stale: bool,
+    pub(super) value_bytes_max: u32,
+}
+
 impl Router {
     /// Reads one key, and follows it to another partition.
     pub(super) async fn get(
         &self,
         key: &Bytes,
-        stale: bool,
+        GetOptions { stale, value_bytes_max }: GetOptions,
         origin: Origin,
         deadline: Instant,
     ) -> Result<(PartitionId, Found), Refusal> {
@@ -46,7 +53,8 @@ impl Router {
             }
             self.restore_gate.admit(origin, Scope::Partition(partition), deadline).await?;
             let found = self.read(partition, stale, true, deadline, |broker, until| {
-                let ask = BrokerGetRequest { partition_id: partition.0, key: key.clone(), stale };
+                let ask =
+                    BrokerGetRequest { partition_id: partition.0, key: key.clone(), stale, value_bytes_max };
                 async move { broker.get(ask, origin, until).await }
             });
             match found.await {

@@ -144,7 +144,12 @@ async fn serve(
             return Err(Refusal::invalid("BAD_GET", "get", problem));
         }
         rights.check(Role::Read, &get.key)?;
-        Response::Found(service.find(rights, get, deadline).await?)
+        // The broker then does not send a value that would only be dropped here.
+        let value_bytes_max = if any_size { 0 } else { FOUND_BYTES_MAX as u32 };
+        let Some(found) = service.find(rights, get, value_bytes_max, deadline).await? else {
+            return Ok((Response::TooLarge(true), None));
+        };
+        Response::Found(found)
     } else {
         let is_read = is_read(&operations);
         if !is_read {
