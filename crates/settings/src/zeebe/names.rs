@@ -62,6 +62,7 @@ impl Counterpart {
 }
 
 const ALWAYS_FLUSHED: Counterpart = Counterpart::Manual("every write is flushed before it is acknowledged");
+const HOST: Counterpart = Counterpart::Manual("set network.host, together with TLS or network.insecure");
 
 /// The name up to 8.7 below `zeebe.broker` or `zeebe.gateway`, the name from 8.8 below `camunda`, and the counterpart.
 type Row = (&'static str, Option<&'static str>, Counterpart);
@@ -70,6 +71,7 @@ const CLUSTER_TLS: Option<&str> = Some("security.transport-layer-security.cluste
 
 const GATEWAY: &[Row] = &[
     ("network.port", Some("api.grpc.port"), Counterpart::Key("network.port", Form::Number)),
+    ("network.host", None, HOST),
     ("cluster.contactPoint", None, Counterpart::ContactPoints(None)),
     ("security.enabled", Some("api.grpc.ssl.enabled"), Counterpart::Tls(Connections::Clients)),
     ("cluster.security.enabled", CLUSTER_TLS, Counterpart::Tls(Connections::Cluster)),
@@ -125,7 +127,8 @@ const BROKER: &[Row] = {
             Some("data.primary-storage.disk.free-space.replication"),
             Manual("there is one limit, data.free_bytes_min, which takes the value for processing"),
         ),
-        ("network.host", None, Manual("set network.host, together with TLS or network.insecure")),
+        ("network.host", None, HOST),
+        ("gateway.network.host", None, HOST),
         (
             "data.directory",
             None,

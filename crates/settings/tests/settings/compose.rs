@@ -69,6 +69,18 @@ services:
 }
 
 #[test]
+fn a_host_to_listen_on_names_its_counterpart() {
+    for (name, server) in [
+        ("ZEEBE_BROKER_NETWORK_HOST", Server::Broker),
+        ("ZEEBE_BROKER_GATEWAY_NETWORK_HOST", Server::Broker),
+        ("ZEEBE_GATEWAY_NETWORK_HOST", Server::Gateway),
+    ] {
+        let conversion = convert(&format!("{name}=0.0.0.0"), &[], server).unwrap();
+        assert!(conversion.left_out[0].1.starts_with("set network.host"), "{conversion:?}");
+    }
+}
+
+#[test]
 fn placeholders_are_read_as_compose_reads_them() {
     for (value, expected, is_default) in [
         ("=$SIX", Some(6), false),
