@@ -5,6 +5,7 @@
 #[path = "../../fixtures/0.8.0/program.rs"]
 mod program_of_0_8_0;
 
+mod incomplete;
 mod migration;
 
 use std::collections::BTreeMap;
@@ -36,7 +37,7 @@ use serde_json::{Value, json};
 use tonic::transport::Endpoint;
 
 /// The directories in `tests/fixtures`.
-const RELEASES: [&str; 8] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"];
+const RELEASES: [&str; 9] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0"];
 const BROKERS: usize = 3;
 const ALL_RECORDS: &str = "/v2/records?limit=1000";
 
@@ -347,15 +348,22 @@ async fn data_of_0_8_0_opens_doubled_with_its_locks_and_renewals() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_disk_of_0_8_0_restores_with_its_warnings() {
-    let cluster = Cluster::start(Spec::new(1, 2)).await;
-    cluster.wait_for_version("0.5").await;
-    let file = fixtures().join("0.8.0/damaged-disk.jsonl");
-    let (code, said) = command(&cluster, &format!("restore {}", file.display())).await;
-    assert!(code == 0 && said.contains("partition 6 may lack writes"), "{said}");
-    // Its later value was only in the WAL.
-    let (_, value) = command(&cluster, "get r/016").await;
-    assert!(value.contains("first 16;"), "{value}");
+async fn data_of_0_9_0_opens_doubled_with_its_locks_and_renewals() {
+    assert_locks_and_renewals("0.9.0").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damaged_disks_restore_with_their_warnings() {
+    for release in ["0.8.0", "0.9.0"] {
+        let cluster = Cluster::start(Spec::new(1, 2)).await;
+        cluster.wait_for_version("0.5").await;
+        let file = fixtures().join(release).join("damaged-disk.jsonl");
+        let (code, said) = command(&cluster, &format!("restore {}", file.display())).await;
+        assert!(code == 0 && said.contains("partition 6 may lack writes"), "{release}: {said}");
+        // Its later value was only in the WAL.
+        let (_, value) = command(&cluster, "get r/016").await;
+        assert!(value.contains("first 16;"), "{release}: {value}");
+    }
 }
 
 async fn assert_locks_and_renewals(release: &str) -> Cluster {
@@ -504,8 +512,9 @@ fn payload_of(PutRequest { key, value, precondition, request_id }: PutRequest) -
 #[tokio::test(flavor = "multi_thread")]
 async fn the_backup_of_every_release_restores() {
     let files = RELEASES.map(|release| (release, "backup.jsonl"));
-    for (release, name) in
-        files.into_iter().chain(["0.5.0", "0.6.0", "0.7.0", "0.8.0"].map(|release| (release, "chain")))
+    for (release, name) in files
+        .into_iter()
+        .chain(["0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0"].map(|release| (release, "chain")))
     {
         let fixture = Fixture::of(release);
         let cluster = Cluster::start(Spec::new(1, 2)).await;
