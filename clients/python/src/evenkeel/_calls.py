@@ -20,6 +20,7 @@ from evenkeel._process import Process, this_process
 from evenkeel._request_ids import RequestIds
 from evenkeel._settings import Settings
 from evenkeel._status import CLOSED, TOO_LARGE, Status
+from evenkeel._threads import run_into
 from evenkeel.v1.records_pb2 import GetRequest
 from evenkeel.v2.records_pb2 import ListResponse
 from evenkeel.v3.records_pb2 import WriteRequest
@@ -155,14 +156,7 @@ type Steps[T] = Generator[Attempt | Callable[[], None] | float, Any, T]
 def blocking[T](work: Callable[[], T]) -> Steps[T]:
     """Lets the asyncio client run `work` in a thread. That goes on if the call is cancelled."""
     done: Future[T] = Future()
-
-    def run() -> None:
-        try:
-            done.set_result(work())
-        except Exception as error:  # noqa: BLE001  # the caller gets it
-            done.set_exception(error)
-
-    yield run
+    yield partial(run_into, done, work)
     return done.result()
 
 

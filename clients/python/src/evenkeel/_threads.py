@@ -3,6 +3,7 @@
 import sys
 import threading
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future
 from typing import Any
 
 from evenkeel import errors
@@ -55,6 +56,14 @@ def spawn(name: str, target: Callable[..., object], *args: object) -> threading.
     thread = threading.Thread(target=target, args=args, name=_NAME_PREFIX + name, daemon=True)
     thread.start()
     return thread
+
+
+def run_into[T](outcome: Future[T], work: Callable[[], T]) -> None:
+    """Passes the result of `work`, or its exception, to whoever reads `outcome`."""
+    try:
+        outcome.set_result(work())
+    except Exception as error:  # noqa: BLE001  # the reader gets it
+        outcome.set_exception(error)
 
 
 def has_other_threads() -> bool:

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any, Self
 
 from evenkeel._home import Lost
-from evenkeel._threads import spawn
+from evenkeel._threads import run_into, spawn
 
 
 class Handle(ABC):
@@ -83,14 +83,7 @@ async def in_thread[T](work: Callable[[], T], abandon: Callable[[], object]) -> 
     """Not in the loop's executor, which waiters would fill. A cancellation calls `abandon`, which must not block."""
     done: Future[T] = Future()
     done.set_running_or_notify_cancel()
-
-    def run() -> None:
-        try:
-            done.set_result(work())
-        except Exception as error:  # noqa: BLE001  # the caller gets it
-            done.set_exception(error)
-
-    spawn("waiter", run)
+    spawn("waiter", run_into, done, work)
     try:
         return await asyncio.wrap_future(done)
     except asyncio.CancelledError:
