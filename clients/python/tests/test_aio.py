@@ -50,6 +50,28 @@ async def test_a_key_lock_passes_over_a_cancelled_waiter(name):
 
 
 @in_loop
+async def test_waiters_for_a_key_lock_observe_one_at_a_time(name, monkeypatch):
+    observe, observing, counts = evenkeel.key_lock.Contender._observe, set(), []
+
+    def counted(contender, *args):
+        observing.add(contender)
+        counts.append(len(observing))
+        try:
+            observe(contender, *args)
+        finally:
+            observing.remove(contender)
+
+    async def hold():
+        async with client.lock_key(name, ttl=60, wait=120) as lock:
+            return lock.token
+
+    monkeypatch.setattr(evenkeel.key_lock.Contender, "_observe", counted)
+    async with evenkeel.aio.Client() as client:
+        assert len(set(await asyncio.gather(*(hold() for _ in range(20))))) == 20
+    assert max(counts) == 1
+
+
+@in_loop
 async def test_a_key_lock_that_is_cancelled_in_flight_is_released(name):
     async with evenkeel.aio.Client() as client:
         await client.get(name)

@@ -28,6 +28,7 @@ from evenkeel import errors
 from evenkeel._grpcio_private import check_channel, uncounted_channels
 from evenkeel._request_ids import RequestId
 from evenkeel._threads import enlarge_gevent_pool, has_other_threads, is_uwsgi_master
+from evenkeel._wait_queues import WaitQueues
 
 # How long a fork waits for responses. After an earlier fork, a call has to connect first, which takes four round trips
 # with TLS, and five if it opens a stream. This is the default timeout of a single call's attempt, so a renewal that
@@ -60,6 +61,7 @@ class Process:
         # Request ids that no write is using. A client id has one write in flight, so there are as many as there have
         # been concurrent writes. `pop` and `append` are atomic.
         self.idle_ids: list[RequestId] = []
+        self.lock_waiters = WaitQueues()
         # Held to enter grpcio, and during a fork.
         self.entry = threading.RLock()
         self.connections: weakref.WeakSet[Connected] = weakref.WeakSet()

@@ -10,6 +10,7 @@ from evenkeel._calls import Steps, Wait, backoff, blocking
 from evenkeel._gateways import Gateways, Stream
 from evenkeel._home import Lost
 from evenkeel._operations import Guard, Operations
+from evenkeel._process import this_process
 from evenkeel._session import Session
 from evenkeel._store import Store
 from evenkeel._streams import LeaderFeed
@@ -64,6 +65,8 @@ class Contender:
         self._gateways, self._operations, self._take = gateways, operations, _TakeLock(key, value, ttl)
         self._key = to_bytes(key)
         self._leaders: Stream[Leader | None] | None = None
+        # Ends the wait behind this process's other waiters.
+        self._awake = threading.Event()
 
     def acquire[L: KeyLock](self, kind: type[L], wait: Wait) -> Steps[L]:
         failures = 0
@@ -109,11 +112,22 @@ class Contender:
         return None
 
     def _stop_observing(self) -> None:
+        self._awake.set()
         if self._leaders:
             self._leaders.close()
 
     def _await_vacancy(self, lost: Lost, wait: Wait) -> None:
-        """Returns early if the wait is over, or the session closed."""
+        """Returns early if the wait is over, or the session closed.
+
+        One of a process's waiters observes the key at a time. Otherwise each release would make all of them try.
+        """
+        self._awake = threading.Event()
+        name = (self._key, *self._gateways.calls.settings.addresses)
+        with this_process().lock_waiters.joined(name, self._awake):
+            if not lost.is_set() and self._awake.wait(wait.at_most(_OBSERVE_SECONDS)) and not lost.is_set():
+                self._observe(lost, wait)
+
+    def _observe(self, lost: Lost, wait: Wait) -> None:
         leaders = self._leaders = Stream(self._gateways, LeaderFeed(self._gateways.calls, self._key, any_record=True))
         timer = threading.Timer(wait.at_most(_OBSERVE_SECONDS), leaders.close)
         timer.daemon = True
