@@ -19,7 +19,7 @@ pub async fn run(caller: Caller) {
 async fn write_through(caller: &Caller, machine: usize) {
     let client = caller.site.client_of(machine);
     for partition in (1..=caller.site.shape.last_partitions()).cycle() {
-        let (key, began) = (key_in(partition, &format!("verdicts/{machine}")), Instant::now());
+        let (key, mut began) = (key_in(partition, &format!("verdicts/{machine}")), Instant::now());
         let mut was_healthy = false;
         loop {
             let Err(error) = client.put(key.clone(), VALUE, None).await else { break };
@@ -30,7 +30,12 @@ async fn write_through(caller: &Caller, machine: usize) {
                 began.elapsed()
             );
             caller.answer::<()>(Err(error));
-            was_healthy = began.elapsed() >= FAILING_MAX && caller.site.healthy_at(machine).await.is_ok();
+            let is_due = began.elapsed() >= FAILING_MAX;
+            match caller.site.health(machine).await {
+                Ok(health) => was_healthy = is_due && health.healthy,
+                // A gateway that was down cannot know of the writes that failed meanwhile.
+                Err(_) => began = Instant::now(),
+            }
             if !caller.goes_on_after(PAUSE_MS).await {
                 return;
             }
