@@ -44,6 +44,13 @@ pub fn start_continuous_backup(site: &Site) -> Process {
 
 /// For a healthy cluster whose workloads have ended at this time.
 pub async fn check(site: &Site, programs: &[Vec<Step>], ended_unix_ms: u64, seed: u64) {
+    // Outages and new rules of co-location can delay it beyond the round, and `verify` refuses an empty directory.
+    wait_until("the first full backup", async || {
+        let mut files = std::fs::read_dir(site.folder.join(DIRECTORY)).unwrap().flatten();
+        let is_there = files.any(|file| file.file_name().to_string_lossy().ends_with(".jsonl.zst"));
+        if is_there { Ok(()) } else { Err("there is none".to_owned()) }
+    })
+    .await;
     let mut cuts = wait_until("a cut after the last write", async || {
         let report: Value =
             site.cli(&format!("backup verify {DIRECTORY} --output json")).await.output()?.parse().unwrap();
