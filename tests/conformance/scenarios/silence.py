@@ -40,6 +40,14 @@ class Scene:
         assert len(used) == 1, f"{len(used)} attempts"
         return used[0]
 
+    async def settle(self):
+        """Returns the proxy that the client stays with.
+
+        If its first stream is slow to open, it begins another, which may still take over just after the first write.
+        """
+        await self.write(held_seconds=0.5)
+        return await self.write()
+
 
 @scenario_for(two_addresses=2, one_address=1)
 async def calls_leave_a_silent_machine_before_their_attempts_time_out(stage, addresses):
@@ -88,7 +96,7 @@ async def a_distant_gateway_gets_one_attempt(stage):
     scene = await Scene.of(stage)
     for proxy in scene.proxies:
         proxy.latency = 0.4
-    kept = await scene.write()
+    kept = await scene.settle()
     for other in set(scene.proxies) - {kept}:
         other.latency = 0
     assert [await scene.write(), await scene.write(2 * SLOW_SECONDS)] == [kept, kept]
@@ -98,7 +106,7 @@ async def a_distant_gateway_gets_one_attempt(stage):
 async def an_overloaded_gateway_gets_one_attempt(stage):
     """Its queue grows, and its progress waits in it too. The other gateway is idle."""
     scene = await Scene.of(stage)
-    kept = await scene.write()
+    kept = await scene.settle()
     for seconds in (0.05, 0.1, 0.2, 0.4, 0.8):
         kept.latency = seconds
         assert await scene.write() is kept
