@@ -328,7 +328,9 @@ type EndRestoreRequest struct {
 	RestoreId uint64 `protobuf:"varint,1,opt,name=restore_id,json=restoreId,proto3" json:"restore_id,omitempty"`
 	// The losses that are repaired or given up, from GetOwnersResponse. Only their partitions serve again. If it names any,
 	// the id 0 leaves the mark alone. If it is absent, all partitions serve again.
-	Settled       *Losses `protobuf:"bytes,2,opt,name=settled,proto3" json:"settled,omitempty"`
+	Settled *Losses `protobuf:"bytes,2,opt,name=settled,proto3" json:"settled,omitempty"`
+	// By partition, where the file ends that has repaired it. The cluster only stores this text, of at most 256 bytes.
+	Repairs       map[uint32]string `protobuf:"bytes,3,rep,name=repairs,proto3" json:"repairs,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -373,6 +375,13 @@ func (x *EndRestoreRequest) GetRestoreId() uint64 {
 func (x *EndRestoreRequest) GetSettled() *Losses {
 	if x != nil {
 		return x.Settled
+	}
+	return nil
+}
+
+func (x *EndRestoreRequest) GetRepairs() map[uint32]string {
+	if x != nil {
+		return x.Repairs
 	}
 	return nil
 }
@@ -514,7 +523,9 @@ func (*GetRestoreRequest) Descriptor() ([]byte, []int) {
 type GetRestoreResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Absent unless a restore is running, or was interrupted.
-	Source        *string `protobuf:"bytes,1,opt,name=source,proto3,oneof" json:"source,omitempty"`
+	Source *string `protobuf:"bytes,1,opt,name=source,proto3,oneof" json:"source,omitempty"`
+	// For each partition, the last that EndRestore was given.
+	Repairs       map[uint32]string `protobuf:"bytes,2,rep,name=repairs,proto3" json:"repairs,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -554,6 +565,13 @@ func (x *GetRestoreResponse) GetSource() string {
 		return *x.Source
 	}
 	return ""
+}
+
+func (x *GetRestoreResponse) GetRepairs() map[uint32]string {
+	if x != nil {
+		return x.Repairs
+	}
+	return nil
 }
 
 type GetOwnersRequest struct {
@@ -885,11 +903,15 @@ const file_evenkeel_v3_backups_proto_rawDesc = "" +
 	"restore_id\x18\x01 \x01(\x04R\trestoreId\x12\x16\n" +
 	"\x06source\x18\x02 \x01(\tR\x06source\"9\n" +
 	"\x14BeginRestoreResponse\x12!\n" +
-	"\fowned_shards\x18\x01 \x01(\rR\vownedShards\"a\n" +
+	"\fowned_shards\x18\x01 \x01(\rR\vownedShards\"\xe4\x01\n" +
 	"\x11EndRestoreRequest\x12\x1d\n" +
 	"\n" +
 	"restore_id\x18\x01 \x01(\x04R\trestoreId\x12-\n" +
-	"\asettled\x18\x02 \x01(\v2\x13.evenkeel.v3.LossesR\asettled\"\x91\x01\n" +
+	"\asettled\x18\x02 \x01(\v2\x13.evenkeel.v3.LossesR\asettled\x12E\n" +
+	"\arepairs\x18\x03 \x03(\v2+.evenkeel.v3.EndRestoreRequest.RepairsEntryR\arepairs\x1a:\n" +
+	"\fRepairsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x91\x01\n" +
 	"\x06Losses\x12G\n" +
 	"\frecovery_ids\x18\x01 \x03(\v2$.evenkeel.v3.Losses.RecoveryIdsEntryR\vrecoveryIds\x1a>\n" +
 	"\x10RecoveryIdsEntry\x12\x10\n" +
@@ -899,9 +921,13 @@ const file_evenkeel_v3_backups_proto_rawDesc = "" +
 	"\n" +
 	"was_marked\x18\x01 \x01(\bR\twasMarked\x12\x1b\n" +
 	"\tis_marked\x18\x02 \x01(\bR\bisMarked\"\x13\n" +
-	"\x11GetRestoreRequest\"<\n" +
+	"\x11GetRestoreRequest\"\xc0\x01\n" +
 	"\x12GetRestoreResponse\x12\x1b\n" +
-	"\x06source\x18\x01 \x01(\tH\x00R\x06source\x88\x01\x01B\t\n" +
+	"\x06source\x18\x01 \x01(\tH\x00R\x06source\x88\x01\x01\x12F\n" +
+	"\arepairs\x18\x02 \x03(\v2,.evenkeel.v3.GetRestoreResponse.RepairsEntryR\arepairs\x1a:\n" +
+	"\fRepairsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\t\n" +
 	"\a_source\"\x12\n" +
 	"\x10GetOwnersRequest\"\xdd\x01\n" +
 	"\x11GetOwnersResponse\x124\n" +
@@ -945,7 +971,7 @@ func file_evenkeel_v3_backups_proto_rawDescGZIP() []byte {
 	return file_evenkeel_v3_backups_proto_rawDescData
 }
 
-var file_evenkeel_v3_backups_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
+var file_evenkeel_v3_backups_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
 var file_evenkeel_v3_backups_proto_goTypes = []any{
 	(*HistoryRequest)(nil),         // 0: evenkeel.v3.HistoryRequest
 	(*History)(nil),                // 1: evenkeel.v3.History
@@ -965,35 +991,39 @@ var file_evenkeel_v3_backups_proto_goTypes = []any{
 	(*ForgetFollowerResponse)(nil), // 15: evenkeel.v3.ForgetFollowerResponse
 	nil,                            // 16: evenkeel.v3.HistoryRequest.AfterEntry
 	nil,                            // 17: evenkeel.v3.History.PartitionsEntry
-	nil,                            // 18: evenkeel.v3.Losses.RecoveryIdsEntry
+	nil,                            // 18: evenkeel.v3.EndRestoreRequest.RepairsEntry
+	nil,                            // 19: evenkeel.v3.Losses.RecoveryIdsEntry
+	nil,                            // 20: evenkeel.v3.GetRestoreResponse.RepairsEntry
 }
 var file_evenkeel_v3_backups_proto_depIdxs = []int32{
 	16, // 0: evenkeel.v3.HistoryRequest.after:type_name -> evenkeel.v3.HistoryRequest.AfterEntry
 	17, // 1: evenkeel.v3.History.partitions:type_name -> evenkeel.v3.History.PartitionsEntry
 	12, // 2: evenkeel.v3.History.followers:type_name -> evenkeel.v3.FollowerReport
 	6,  // 3: evenkeel.v3.EndRestoreRequest.settled:type_name -> evenkeel.v3.Losses
-	18, // 4: evenkeel.v3.Losses.recovery_ids:type_name -> evenkeel.v3.Losses.RecoveryIdsEntry
-	6,  // 5: evenkeel.v3.GetOwnersResponse.unrestored:type_name -> evenkeel.v3.Losses
-	2,  // 6: evenkeel.v3.History.PartitionsEntry.value:type_name -> evenkeel.v3.PartitionHistory
-	3,  // 7: evenkeel.v3.Backups.BeginRestore:input_type -> evenkeel.v3.BeginRestoreRequest
-	5,  // 8: evenkeel.v3.Backups.EndRestore:input_type -> evenkeel.v3.EndRestoreRequest
-	8,  // 9: evenkeel.v3.Backups.GetRestore:input_type -> evenkeel.v3.GetRestoreRequest
-	10, // 10: evenkeel.v3.Backups.GetOwners:input_type -> evenkeel.v3.GetOwnersRequest
-	12, // 11: evenkeel.v3.Backups.ReportFollower:input_type -> evenkeel.v3.FollowerReport
-	14, // 12: evenkeel.v3.Backups.ForgetFollower:input_type -> evenkeel.v3.ForgetFollowerRequest
-	0,  // 13: evenkeel.v3.Histories.Get:input_type -> evenkeel.v3.HistoryRequest
-	4,  // 14: evenkeel.v3.Backups.BeginRestore:output_type -> evenkeel.v3.BeginRestoreResponse
-	7,  // 15: evenkeel.v3.Backups.EndRestore:output_type -> evenkeel.v3.EndRestoreResponse
-	9,  // 16: evenkeel.v3.Backups.GetRestore:output_type -> evenkeel.v3.GetRestoreResponse
-	11, // 17: evenkeel.v3.Backups.GetOwners:output_type -> evenkeel.v3.GetOwnersResponse
-	13, // 18: evenkeel.v3.Backups.ReportFollower:output_type -> evenkeel.v3.ReportFollowerResponse
-	15, // 19: evenkeel.v3.Backups.ForgetFollower:output_type -> evenkeel.v3.ForgetFollowerResponse
-	1,  // 20: evenkeel.v3.Histories.Get:output_type -> evenkeel.v3.History
-	14, // [14:21] is the sub-list for method output_type
-	7,  // [7:14] is the sub-list for method input_type
-	7,  // [7:7] is the sub-list for extension type_name
-	7,  // [7:7] is the sub-list for extension extendee
-	0,  // [0:7] is the sub-list for field type_name
+	18, // 4: evenkeel.v3.EndRestoreRequest.repairs:type_name -> evenkeel.v3.EndRestoreRequest.RepairsEntry
+	19, // 5: evenkeel.v3.Losses.recovery_ids:type_name -> evenkeel.v3.Losses.RecoveryIdsEntry
+	20, // 6: evenkeel.v3.GetRestoreResponse.repairs:type_name -> evenkeel.v3.GetRestoreResponse.RepairsEntry
+	6,  // 7: evenkeel.v3.GetOwnersResponse.unrestored:type_name -> evenkeel.v3.Losses
+	2,  // 8: evenkeel.v3.History.PartitionsEntry.value:type_name -> evenkeel.v3.PartitionHistory
+	3,  // 9: evenkeel.v3.Backups.BeginRestore:input_type -> evenkeel.v3.BeginRestoreRequest
+	5,  // 10: evenkeel.v3.Backups.EndRestore:input_type -> evenkeel.v3.EndRestoreRequest
+	8,  // 11: evenkeel.v3.Backups.GetRestore:input_type -> evenkeel.v3.GetRestoreRequest
+	10, // 12: evenkeel.v3.Backups.GetOwners:input_type -> evenkeel.v3.GetOwnersRequest
+	12, // 13: evenkeel.v3.Backups.ReportFollower:input_type -> evenkeel.v3.FollowerReport
+	14, // 14: evenkeel.v3.Backups.ForgetFollower:input_type -> evenkeel.v3.ForgetFollowerRequest
+	0,  // 15: evenkeel.v3.Histories.Get:input_type -> evenkeel.v3.HistoryRequest
+	4,  // 16: evenkeel.v3.Backups.BeginRestore:output_type -> evenkeel.v3.BeginRestoreResponse
+	7,  // 17: evenkeel.v3.Backups.EndRestore:output_type -> evenkeel.v3.EndRestoreResponse
+	9,  // 18: evenkeel.v3.Backups.GetRestore:output_type -> evenkeel.v3.GetRestoreResponse
+	11, // 19: evenkeel.v3.Backups.GetOwners:output_type -> evenkeel.v3.GetOwnersResponse
+	13, // 20: evenkeel.v3.Backups.ReportFollower:output_type -> evenkeel.v3.ReportFollowerResponse
+	15, // 21: evenkeel.v3.Backups.ForgetFollower:output_type -> evenkeel.v3.ForgetFollowerResponse
+	1,  // 22: evenkeel.v3.Histories.Get:output_type -> evenkeel.v3.History
+	16, // [16:23] is the sub-list for method output_type
+	9,  // [9:16] is the sub-list for method input_type
+	9,  // [9:9] is the sub-list for extension type_name
+	9,  // [9:9] is the sub-list for extension extendee
+	0,  // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_evenkeel_v3_backups_proto_init() }
@@ -1009,7 +1039,7 @@ func file_evenkeel_v3_backups_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_evenkeel_v3_backups_proto_rawDesc), len(file_evenkeel_v3_backups_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   19,
+			NumMessages:   21,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -9,6 +9,7 @@ use serde_json::json;
 use crate::error::Error;
 use crate::format::listed;
 use crate::losses::Losses;
+use crate::repairs::Repairs;
 use crate::selection::Only;
 
 /// Without `partitions` it gives up only a restore, and fails if there are only lost writes to give up.
@@ -18,7 +19,7 @@ pub async fn abandon(client: &Client, partitions: BTreeSet<u32>, output: Output)
     let given_up = losses.filter(|id, _| partitions.contains(&id));
     let mut abandoned = false;
     if named.is_none() || !given_up.is_empty() {
-        let ended = Box::pin(client.unmark(0, Some(given_up.to_wire()))).await?;
+        let ended = Box::pin(client.unmark(given_up.request(0, &Repairs::default()))).await?;
         abandoned = ended.was_marked && !ended.is_marked;
     }
     let left = losses.without(&given_up);

@@ -30,6 +30,7 @@ mod precedence;
 mod preflight;
 mod progress;
 mod record;
+mod repairs;
 mod reporter;
 mod restore;
 mod retention;

@@ -13,6 +13,7 @@ use evenkeel_protocol::v3;
 
 use crate::error::Error;
 use crate::format::listed;
+use crate::repairs::Repairs;
 
 const END_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -44,8 +45,15 @@ impl Losses {
         self.filter(|id, _| !others.0.contains_key(&id))
     }
 
-    pub fn to_wire(&self) -> v3::Losses {
-        v3::Losses { recovery_ids: self.0.clone().into_iter().collect() }
+    /// The partitions, each with the id of its recovery.
+    pub fn iter(&self) -> impl Iterator<Item = (u32, u64)> {
+        self.0.iter().map(|(id, recovery)| (*id, *recovery))
+    }
+
+    /// Ends these losses and the restore with this id, and records `repairs`.
+    pub fn request(&self, restore_id: u64, repairs: &Repairs) -> v3::EndRestoreRequest {
+        let settled = Some(v3::Losses { recovery_ids: self.iter().collect() });
+        v3::EndRestoreRequest { restore_id, settled, repairs: repairs.to_wire() }
     }
 
     /// The command that gives these up.
@@ -53,23 +61,33 @@ impl Losses {
         abandon_command(&self.partitions())
     }
 
-    /// Lets these repaired partitions serve again. The mark of any restore stays.
-    pub async fn end(&self, client: &Client) -> Result<(), Error> {
-        if self.is_empty() {
+    /// Records `repairs`, and lets these partitions serve again. The mark of any restore stays.
+    pub async fn end(&self, client: &Client, repairs: &Repairs) -> Result<(), Error> {
+        if self.is_empty() && repairs.is_empty() {
             return Ok(());
         }
-        self.end_with(client, rand::random_range(1..=u64::MAX)).await.map(drop).map_err(|error| {
+        self.end_with(client, rand::random_range(1..=u64::MAX), repairs).await.map(drop).map_err(|error| {
             Error::from(error).context(
                 "the lost writes are restored, but their partitions may still refuse applications: ",
-                format!("; end that with `{}`", self.abandon_command()),
+                if self.is_empty() {
+                    "; repeat the command".to_owned()
+                } else {
+                    format!("; end that with `{}`", self.abandon_command())
+                },
             )
         })
     }
 
     /// Ends these losses and the restore with this id. Returns whether the mark of another restore stays. It outlasts an
     /// election of the system group, because all the work is done by now.
-    pub async fn end_with(&self, client: &Client, restore_id: u64) -> Result<bool, Failure> {
-        let end = async || Ok::<_, Failure>(client.unmark(restore_id, Some(self.to_wire())).await?.is_marked);
+    pub async fn end_with(
+        &self,
+        client: &Client,
+        restore_id: u64,
+        repairs: &Repairs,
+    ) -> Result<bool, Failure> {
+        let end =
+            async || Ok::<_, Failure>(client.unmark(self.request(restore_id, repairs)).await?.is_marked);
         Box::pin(poll_until(Some(END_TIMEOUT), end, |_| None)).await
     }
 

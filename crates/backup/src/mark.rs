@@ -14,6 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::error::Error;
 use crate::losses::Losses;
+use crate::repairs::Repairs;
 
 /// A backup matters most when the system group does not respond, so it waits only this long for the mark.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
@@ -96,8 +97,8 @@ fn is_denied(error: &ClientError) -> bool {
 }
 
 /// Ends the restore with this id, once all its records are written. The `repaired` partitions serve again.
-pub async fn clear(client: &Client, id: u64, repaired: &Losses) -> Result<(), Error> {
-    match repaired.end_with(client, id).await {
+pub async fn clear(client: &Client, id: u64, repaired: &Losses, repairs: &Repairs) -> Result<(), Error> {
+    match repaired.end_with(client, id, repairs).await {
         Ok(false) => Ok(()),
         Ok(true) => Err(Error::Conflict(
             "all records are written, but another restore has begun meanwhile; the cluster waits for that one"

@@ -7,7 +7,7 @@ use evenkeel_protocol::v3::backups_client::BackupsClient;
 use evenkeel_protocol::v3::histories_client::HistoriesClient;
 use evenkeel_protocol::v3::{
     BeginRestoreRequest, EndRestoreRequest, EndRestoreResponse, FollowerReport, ForgetFollowerRequest,
-    GetOwnersRequest, GetOwnersResponse, GetRestoreRequest, History, HistoryRequest, Losses,
+    GetOwnersRequest, GetOwnersResponse, GetRestoreRequest, GetRestoreResponse, History, HistoryRequest,
 };
 use tokio::time::{Instant, sleep};
 
@@ -81,7 +81,7 @@ impl Client {
     /// # Errors
     /// As [`Client::begin_restore`].
     pub async fn end_restore(&self, id: u64) -> Result<bool, ClientError> {
-        Ok(!self.unmark(id, None).await?.is_marked)
+        Ok(!self.unmark(EndRestoreRequest { restore_id: id, ..Default::default() }).await?.is_marked)
     }
 
     /// Removes the mark of any restore, and returns whether there was one.
@@ -89,7 +89,7 @@ impl Client {
     /// # Errors
     /// As [`Client::begin_restore`].
     pub async fn abandon_restore(&self) -> Result<bool, ClientError> {
-        Ok(self.unmark(0, None).await?.was_marked)
+        Ok(self.unmark(EndRestoreRequest::default()).await?.was_marked)
     }
 
     /// Ends a restore as its request describes. With `settled`, no other partition serves again.
@@ -97,14 +97,10 @@ impl Client {
     /// # Errors
     /// As [`Client::begin_restore`].
     #[doc(hidden)]
-    pub async fn unmark(
-        &self,
-        restore_id: u64,
-        settled: Option<Losses>,
-    ) -> Result<EndRestoreResponse, ClientError> {
+    pub async fn unmark(&self, request: EndRestoreRequest) -> Result<EndRestoreResponse, ClientError> {
         let send =
             |link: Link, request| async move { BackupsClient::new(link.channel).end_restore(request).await };
-        self.core.call("end restore", EndRestoreRequest { restore_id, settled }, send).await
+        self.core.call("end restore", request, send).await
     }
 
     /// The source of the restore that is running or was interrupted, if there is one.
@@ -112,9 +108,18 @@ impl Client {
     /// # Errors
     /// `DeadlineExceeded` if the system group is without a leader for too long.
     pub async fn unfinished_restore(&self) -> Result<Option<String>, ClientError> {
+        Ok(self.restores().await?.source)
+    }
+
+    /// The mark of a restore, and what earlier ones have repaired.
+    ///
+    /// # Errors
+    /// As [`Client::unfinished_restore`].
+    #[doc(hidden)]
+    pub async fn restores(&self) -> Result<GetRestoreResponse, ClientError> {
         let send =
             |link: Link, request| async move { BackupsClient::new(link.channel).get_restore(request).await };
-        Ok(self.core.call("get restore", GetRestoreRequest {}, send).await?.source)
+        self.core.call("get restore", GetRestoreRequest {}, send).await
     }
 
     /// Which partitions serve keys. During a doubling, some of the new ones do not yet.

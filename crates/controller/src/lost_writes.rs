@@ -11,6 +11,12 @@ use evenkeel_protocol::PartitionId;
 
 use crate::system_store::{SystemStore, SystemStoreError};
 
+/// The key of the system group that has the [`Repairs`].
+const REPAIRS_KEY: &str = "backup/repairs";
+
+/// By partition, how a restore has described the last file that repaired it.
+pub type Repairs = BTreeMap<u32, String>;
+
 /// The id of each partition's last recovery.
 pub type RecoveryIds = BTreeMap<u32, u64>;
 
@@ -37,6 +43,23 @@ pub(crate) async fn unrestored(
     let lacking = topology.partitions.iter().filter(|partition| is_unrestored(&restored, partition));
     let owners = topology.owners();
     Ok(lacking.map(|partition| partition.id).filter(|id| !owners.is_waiting(*id)).collect())
+}
+
+pub async fn repairs(store: &SystemStore) -> Result<Repairs, SystemStoreError> {
+    Ok(store.get(REPAIRS_KEY).await?.map(|stored| stored.value).unwrap_or_default())
+}
+
+/// Replaces what is stored for these partitions.
+pub async fn record_repairs(store: &SystemStore, repairs: Repairs) -> Result<(), SystemStoreError> {
+    if repairs.is_empty() {
+        return Ok(());
+    }
+    let with_these = |stored: Option<&Repairs>| {
+        let mut all = stored.cloned().unwrap_or_default();
+        all.extend(repairs.clone());
+        Some(all)
+    };
+    store.change(REPAIRS_KEY, with_these).await.map(drop)
 }
 
 /// Records that an operator has dealt with these recoveries. A partition that has had another since stays as it is.

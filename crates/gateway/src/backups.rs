@@ -32,6 +32,7 @@ use crate::records::writes::fences;
 use crate::refusals::Refusal;
 
 const SOURCE_BYTES_MAX: usize = 4096;
+const REPAIR_BYTES_MAX: usize = 256;
 
 pub(crate) struct BackupsService {
     pub(crate) router: Arc<Router>,
@@ -113,10 +114,19 @@ impl Backups for BackupsService {
         request: Request<EndRestoreRequest>,
     ) -> Result<Response<EndRestoreResponse>, Status> {
         let _permit = self.router.admit()?;
-        let (_, caller, EndRestoreRequest { restore_id, settled }) = request.into_parts();
+        let (_, caller, EndRestoreRequest { restore_id, settled, repairs }) = request.into_parts();
         let mark = self.unfinished_restore().await?;
         let was_marked = mark.is_some();
         let topology = self.router.topology.borrow().clone();
+        let partitions = 1..=topology.partitions_count;
+        if repairs.iter().any(|(id, text)| !partitions.contains(id) || text.len() > REPAIR_BYTES_MAX) {
+            let problem =
+                format!("name only the cluster's partitions, each with at most {REPAIR_BYTES_MAX} bytes");
+            return Err(Refusal::invalid("BAD_RESTORE", "repairs", problem).into());
+        }
+        // First, so that no partition serves while an earlier file could still change it.
+        let recorded = lost_writes::record_repairs(&self.store, repairs.into_iter().collect()).await;
+        recorded.map_err(|error| Refusal::from(Refused::from(error)))?;
         let names_losses = settled.as_ref().is_some_and(|losses| !losses.recovery_ids.is_empty());
         let has_better =
             mark.is_some_and(|mark| restore_id != 0 && RestoreSource::parse(&mark.source).has_better);
@@ -146,9 +156,10 @@ impl Backups for BackupsService {
         _: Request<GetRestoreRequest>,
     ) -> Result<Response<GetRestoreResponse>, Status> {
         let _permit = self.router.admit()?;
-        Ok(Response::new(GetRestoreResponse {
-            source: self.unfinished_restore().await?.map(|restore| restore.source),
-        }))
+        let source = self.unfinished_restore().await?.map(|restore| restore.source);
+        let repairs = lost_writes::repairs(&self.store).await;
+        let repairs = repairs.map_err(|error| Refusal::from(Refused::from(error)))?;
+        Ok(Response::new(GetRestoreResponse { source, repairs: repairs.into_iter().collect() }))
     }
 
     async fn get_owners(&self, _: Request<GetOwnersRequest>) -> Result<Response<GetOwnersResponse>, Status> {

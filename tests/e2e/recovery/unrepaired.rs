@@ -136,6 +136,37 @@ async fn the_records_of_an_older_backup_keep_their_partition_closed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_earlier_file_leaves_a_repaired_partition_alone() {
+    for repair in ["--keep-existing", "--lost-writes"] {
+        let (folder, mut model) = (tempfile::tempdir().unwrap(), Model::default());
+        let mut cluster = Cluster::start(relaxed(3, 2).fixed(&[&["1=1"], &["1=1"]])).await;
+        cluster.wait_for_version("0.5").await;
+        let terminal = Terminal::new(folder.path(), &cluster, "");
+        for partition in [1, 2] {
+            model.write(&cluster, partition, "a=old b=old").await;
+        }
+        terminal.until_succeeds("evenkeel backup early").await;
+        model.write(&cluster, 1, "a=new b=").await;
+        until_succeeds(&cluster, "verify").await;
+        cluster.kill(1);
+        let disk = cluster.data_directory(1);
+        terminal.succeeds(&format!("evenkeel backup disk --data-directory {} 2>&1", disk.display())).await;
+        lose_both_partitions(&mut cluster).await;
+
+        let said = terminal.succeeds(&format!("evenkeel restore disk --partition 1 {repair} 2>&1")).await;
+        assert!(said.contains("partition 1 serves"), "{said}");
+        for flags in ["", "--overwrite"] {
+            let said = terminal.succeeds(&format!("evenkeel restore early --lost-writes {flags} 2>&1")).await;
+            assert!(said.contains("partition 1 was repaired from a file that has a later state"), "{said}");
+            assert_eq!(
+                (statuses(&cluster).await, &records(&cluster.client()).await),
+                (vec![404, 404], &model.0)
+            );
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_former_holder_of_a_lock_stays_fenced_after_a_loss() {
     let folder = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start(relaxed(3, 2).fixed(&[&["1=1"], &["1=1"]])).await;

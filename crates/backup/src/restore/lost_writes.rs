@@ -3,8 +3,9 @@
 //! A saved disk counts as a backup of the partitions that it has.
 //!
 //! A survivor's committed log and a backup are two prefixes of one history. If the survivor's was the longer, nothing
-//! is written. Otherwise the partition gets a [`Repair`]. A directory may have backups between several losses. Each
-//! loss is then repaired from the last backup before it, beginning with the latest.
+//! is written. Nor is anything if a later file has [repaired](crate::repairs) the partition. Otherwise it gets a [`Repair`].
+//! A directory may have backups between several losses. Each loss is then repaired from the last backup before it,
+//! beginning with the latest.
 
 use std::collections::BTreeSet;
 
@@ -30,6 +31,7 @@ use crate::format::{Summary, Time, listed};
 use crate::key_set::KeySetBuilder;
 use crate::lineage::{Survivor, ever_lost};
 use crate::losses::{Losses, abandon_command};
+use crate::repairs::Repairs;
 use crate::selection::Only;
 use crate::source::Directory;
 
@@ -51,11 +53,26 @@ pub struct LostWrites<'a> {
     pub lists: bool,
 }
 
+/// What the cluster says of its partitions before the command changes any.
+struct Known<'a> {
+    present: &'a Present,
+    losses: &'a Losses,
+    repairs: Repairs,
+}
+
+impl Known<'_> {
+    fn last_recovery(&self, partition: u32) -> u64 {
+        self.repairs.last_recovery(&self.present.now, partition)
+    }
+}
+
 /// What one backup has given back.
 struct Repaired {
     at: Time,
-    /// The result of [`partitions_behind`].
+    /// The result of [`partitions_behind`], without the `overtaken` ones.
     behind: Positions,
+    /// The partitions that a later file has repaired.
+    overtaken: BTreeSet<u32>,
     counts: Counts,
     /// The partitions that awaited their lost writes, and need no other backup.
     settled: BTreeSet<u32>,
@@ -64,6 +81,26 @@ struct Repaired {
 }
 
 impl Repaired {
+    fn lines(&self, is_dry_run: bool) -> Vec<String> {
+        let Self { at, behind, overtaken, counts, .. } = self;
+        let mut lines = Vec::new();
+        if !behind.is_empty() {
+            let dry_run = if is_dry_run { "dry run, which has changed nothing: " } else { "" };
+            let partitions = listed(&behind.keys().copied().collect());
+            lines.push(format!("{dry_run}partition {partitions} was behind the backup as of {at}: {counts}"));
+        }
+        if !overtaken.is_empty() {
+            lines.push(format!(
+                "partition {} was repaired from a file that has a later state of it, and stays as it is",
+                listed(overtaken)
+            ));
+        }
+        if lines.is_empty() {
+            lines.push(format!("the survivor lacks no write of the backup as of {at}; nothing was changed"));
+        }
+        lines
+    }
+
     /// Whether one recovery has put a partition `behind` both this backup and an earlier one. Its records then do
     /// not show which of them were written between the two.
     fn shares_recovery(&self, behind: &Positions, present: &Present) -> bool {
@@ -79,6 +116,8 @@ impl LostWrites<'_> {
         // First, so that no loss is settled that the repair has not seen.
         let losses = &Losses::read(self.client).await?;
         let present = Present::read(self.client, Vec::new()).await?;
+        let repairs = Repairs::read(self.client, present.owners.first_count()).await?;
+        let known = &Known { present: &present, losses, repairs };
         Only::among(self.partitions.clone(), present.owners.clone())?;
         let (ours, has_until) = (present.cluster.origin.cluster, input.until.is_some());
         input.choose_cluster(&digits(ours), Target::Repaired)?;
@@ -115,21 +154,19 @@ impl LostWrites<'_> {
                 "nothing was written, because the cluster {closer}. If it is lost, run `{accepted}`"
             )));
         }
-        let mut done = vec![Box::pin(self.repair(backup, &present, losses, &[])).await?];
+        let mut done = vec![Box::pin(self.repair(backup, known, &[])).await?];
         let mut is_complete = true;
         if let Some(directory) = directory {
-            is_complete =
-                match Box::pin(self.repair_earlier(directory, last.clone(), &present, losses, &mut done))
-                    .await
-                {
-                    Err(error @ (Error::Damaged { .. } | Error::BrokenChain(_))) => {
-                        note(format_args!(
-                            "warning: earlier losses, if there were any, were not repaired: {error}"
-                        ));
-                        false
-                    }
-                    other => other?,
-                };
+            is_complete = match Box::pin(self.repair_earlier(directory, last.clone(), known, &mut done)).await
+            {
+                Err(error @ (Error::Damaged { .. } | Error::BrokenChain(_))) => {
+                    note(format_args!(
+                        "warning: earlier losses, if there were any, were not repaired: {error}"
+                    ));
+                    false
+                }
+                other => other?,
+            };
         }
         if !is_complete {
             self.show(&done, output)?;
@@ -157,7 +194,12 @@ impl LostWrites<'_> {
         if self.dry_run {
             losses.without(&settled).report(&Losses::default());
         } else {
-            Box::pin(settled.end(self.client)).await?;
+            let mut repairs = Repairs::none(present.owners.first_count());
+            let unfinished = disputed.partitions();
+            for id in done[0].behind.keys().filter(|id| !unfinished.contains(id)) {
+                repairs.add(*id, known.last_recovery(*id), &last);
+            }
+            Box::pin(settled.end(self.client, &repairs)).await?;
             losses.without(&disputed).report(&settled);
             if !disputed.is_empty() {
                 return Err(Error::Conflict(format!(
@@ -205,8 +247,7 @@ impl LostWrites<'_> {
         self,
         mut directory: Directory,
         mut later: Summary,
-        present: &Present,
-        losses: &Losses,
+        known: &Known<'_>,
         done: &mut Vec<Repaired>,
     ) -> Result<bool, Error> {
         let mut is_complete = true;
@@ -222,7 +263,7 @@ impl LostWrites<'_> {
             later = backup.last().clone();
             let (at, unforced) =
                 (backup.last().at(), LostWrites { partitions: &lost, existing: Existing::Fail, ..self });
-            let repaired = Box::pin(unforced.repair(backup, present, losses, done)).await;
+            let repaired = Box::pin(unforced.repair(backup, known, done)).await;
             is_complete &= repaired.is_ok();
             match repaired {
                 Err(Error::Conflict(why)) => note(format_args!(
@@ -237,15 +278,13 @@ impl LostWrites<'_> {
     }
 
     /// Repairs one loss. Those that are `done` came after it.
-    async fn repair(
-        self,
-        backup: Backup,
-        present: &Present,
-        losses: &Losses,
-        done: &[Repaired],
-    ) -> Result<Repaired, Error> {
+    async fn repair(self, backup: Backup, known: &Known<'_>, done: &[Repaired]) -> Result<Repaired, Error> {
         let (client, at) = (self.client, backup.last().at());
-        let behind = partitions_behind(&backup, present, |id| self.wants(id))?;
+        let Known { present, losses, repairs } = known;
+        let mut behind = partitions_behind(&backup, present, |id| self.wants(id))?;
+        let has_later =
+            |id: &u32, _: &mut u64| repairs.has_later(*id, known.last_recovery(*id), backup.last());
+        let overtaken = behind.extract_if(.., has_later).map(|(id, _)| id).collect();
         let count = present.owners.count();
         let settled =
             losses.filter(|id, recovery| self.wants(id) && backup.combined.can_repair(id, count, recovery));
@@ -254,6 +293,7 @@ impl LostWrites<'_> {
             return Ok(Repaired {
                 at,
                 behind,
+                overtaken,
                 counts: Counts::default(),
                 settled,
                 differing: BTreeSet::new(),
@@ -311,26 +351,18 @@ impl LostWrites<'_> {
             .run(&mut changed)
             .await
             .map_err(|error| error.context("", "; the same command continues it"))?;
-        Ok(Repaired { at, behind, counts, settled, differing })
+        Ok(Repaired { at, behind, overtaken, counts, settled, differing })
     }
 
     fn show(self, done: &[Repaired], output: Output) -> Result<(), Error> {
         let sum = |count: fn(&Counts) -> u64| done.iter().map(|of| count(&of.counts)).sum::<u64>();
-        let line = |Repaired { at, behind, counts, .. }: &Repaired| {
-            let partitions: BTreeSet<u32> = behind.keys().copied().collect();
-            if partitions.is_empty() {
-                return format!("the survivor lacks no write of the backup as of {at}; nothing was changed");
-            }
-            let dry_run = if self.dry_run { "dry run, which has changed nothing: " } else { "" };
-            format!("{dry_run}partition {} was behind the backup as of {at}: {counts}", listed(&partitions))
-        };
         let partitions: BTreeSet<u32> = done.iter().flat_map(|of| of.behind.keys()).copied().collect();
         let data = json!({
             "dryRun": self.dry_run, "partitions": partitions, "at": done.first().map(|latest| latest.at),
             "written": sum(|of| of.written), "updated": sum(|of| of.updated), "deleted": sum(|of| of.deleted),
             "kept": sum(|of| of.kept),
         });
-        let text = done.iter().map(line).collect::<Vec<_>>().join("\n");
+        let text = done.iter().flat_map(|of| of.lines(self.dry_run)).collect::<Vec<_>>().join("\n");
         if self.lists {
             note(text);
             return Ok(());

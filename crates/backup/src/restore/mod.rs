@@ -288,6 +288,7 @@ impl Restorer<'_> {
         if self.prefix.is_empty() {
             prepared.losses = Losses::read(client).await?;
             prepared.refilled = Box::pin(self.refilled(client, &prepared)).await?;
+            prepared.repairs = prepared.repairs_by_refill(owners(client).await?.first_count());
         }
         prepared.has_better |= prepared.plan.is_own && prepared.backup.is_incomplete();
         if !is_empty && overwrite::replaces(self.existing) {
@@ -428,8 +429,8 @@ impl Restorer<'_> {
             ));
         }
         match id {
-            Some(id) => mark::clear(client, id, &prepared.refilled).await?,
-            None => prepared.refilled.end(client).await?,
+            Some(id) => mark::clear(client, id, &prepared.refilled, &prepared.repairs).await?,
+            None => prepared.refilled.end(client, &prepared.repairs).await?,
         }
         prepared.losses.report(&prepared.refilled);
         if awaited_id.is_some() {

@@ -16,6 +16,7 @@ use crate::latest::Latest;
 use crate::losses::Losses;
 use crate::preflight::Plan;
 use crate::progress::Progress;
+use crate::repairs::Repairs;
 use crate::selection::{Only, Wanted};
 
 /// A restore that only has to be written.
@@ -39,6 +40,8 @@ pub struct Prepared {
     /// The partitions of the cluster that await their lost writes, and those of them that this restore refills.
     pub losses: Losses,
     pub refilled: Losses,
+    /// The files of the `refilled` ones.
+    pub repairs: Repairs,
 }
 
 impl Prepared {
@@ -61,7 +64,19 @@ impl Prepared {
             stays_awaited: false,
             losses: Losses::default(),
             refilled: Losses::default(),
+            repairs: Repairs::default(),
         })
+    }
+
+    /// What the cluster is to record of the refilled partitions. The positions of another cluster say nothing here.
+    pub fn repairs_by_refill(&self, first_count: u32) -> Repairs {
+        let mut repairs = Repairs::none(first_count);
+        for (id, recovery) in self.refilled.iter().filter(|_| self.plan.is_own) {
+            if let Some(file) = self.backup.combined.giver_to(id, self.cluster_count) {
+                repairs.add(id, recovery, file);
+            }
+        }
+        repairs
     }
 
     /// Begins another pass.

@@ -325,8 +325,18 @@ impl Combined {
         let is_later = |file: &Summary| {
             file.ending.iter().flat_map(|it| it.recoveries_of(partition)).any(|it| it.id == recovery_id)
         };
-        let mut ours = (1..=self.count).filter(|id| share_keys((*id, self.count), (partition, count)));
-        ours.all(|id| self.giver(id).is_some_and(|file| !file.may_lack_in(id) && !is_later(file)))
+        self.sharing(partition, count)
+            .all(|id| self.giver(id).is_some_and(|file| !file.may_lack_in(id) && !is_later(file)))
+    }
+
+    /// The end of the source that gives the first keys of one of a cluster's `count` partitions.
+    pub fn giver_to(&self, partition: u32, count: u32) -> Option<&Summary> {
+        self.giver(self.sharing(partition, count).next()?)
+    }
+
+    /// The partitions of these files that share keys with one of a cluster's `count`.
+    fn sharing(&self, partition: u32, count: u32) -> impl Iterator<Item = u32> {
+        (1..=self.count).filter(move |id| share_keys((*id, self.count), (partition, count)))
     }
 
     /// The end of the source that gives this partition.

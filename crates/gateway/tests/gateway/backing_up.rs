@@ -99,11 +99,30 @@ async fn an_unfinished_restore_stops_locks_at_every_gateway() {
     assert!(began.elapsed().as_millis() >= 3_000, "the candidate has not waited");
 
     for (restore_id, marks) in [(8, (true, true)), (0, (true, false)), (7, (false, false))] {
-        let ended =
-            backups.end_restore(EndRestoreRequest { restore_id, settled: None }).await.unwrap().into_inner();
+        let request = EndRestoreRequest { restore_id, ..Default::default() };
+        let ended = backups.end_restore(request).await.unwrap().into_inner();
         assert_eq!((ended.was_marked, ended.is_marked), marks, "{restore_id}");
         assert_eq!(findings(&harness, "RESTORING").await.len(), usize::from(marks.1));
     }
+    harness.stop().await;
+}
+
+#[tokio::test]
+async fn each_partition_keeps_its_last_repair() {
+    let cluster = FakeCluster::start(2).await;
+    cluster.adopt_uuid();
+    let harness = Harness::in_front_of(cluster, |_| ()).await;
+    harness.until_topology(|view| !view.cluster_uuid.is_empty()).await;
+    let mut backups = BackupsClient::new(harness.channel.clone());
+    let long = "x".repeat(257);
+    let all = [(1, "early", true), (2, "other", true), (1, "late", true), (0, "", false), (1, &long, false)];
+    for (partition, text, is_valid) in all {
+        let repairs = [(partition, text.to_owned())].into();
+        let ended = backups.end_restore(EndRestoreRequest { repairs, ..Default::default() }).await;
+        assert_eq!(ended.err().map(|status| status.code()), (!is_valid).then_some(Code::InvalidArgument));
+    }
+    let stored = backups.get_restore(GetRestoreRequest {}).await.unwrap().into_inner().repairs;
+    assert_eq!(stored, [(1, "late".to_owned()), (2, "other".to_owned())].into());
     harness.stop().await;
 }
 
