@@ -107,8 +107,12 @@ fn relate_logs(then: &Ending, now: &Ending, id: u32, holder: u32, is_whole: bool
     let has_lost_majority = now.positions.get(&holder).is_some_and(|now| has_skipped(backed_up, *now));
     let is_deposed = now.epochs.get(&id).is_some_and(|epoch| Some(epoch) < then.epochs.get(&id));
     let last_timeline = now.timelines.get(&id).map(|timelines| of_last_write(timelines));
+    let survivors = now.recoveries_of(id);
+    let has_survived_with_writes = !survivors.is_empty() && survivors.iter().all(|it| it.timeline > Some(0));
     match first_recovery_since(then, now, holder) {
         _ if began_again(id) => Relation::Forked(Survivor::Behind { backed_up }),
+        // The file has no write of the child itself, however far its parent has gone on.
+        _ if then.as_split.contains(&id) && has_survived_with_writes => Relation::Forked(Survivor::Ahead),
         Some(recovery) if !began_again(holder) => Relation::Forked(compare(recovery, then, holder)),
         // Brokers before 0.6.0 record no recovery.
         None if has_lost_majority && !began_again(holder) => Relation::Forked(Survivor::Unknown),

@@ -68,6 +68,27 @@ fn recoveries_from_one_copy_are_told_apart_at_any_position() {
 }
 
 #[test]
+fn a_child_that_survives_with_writes_is_ahead_of_its_split() {
+    let then = Ending { positions: [(1, 50)].into(), as_split: [2].into(), ..Ending::default() };
+    let lagging = Recovery {
+        id: 1,
+        position: 2 * SKIP_STEP,
+        survived_position: 40,
+        timeline: Some(0),
+        ..Recovery::default()
+    };
+    for (timeline, expected) in [(7, Survivor::Ahead), (0, Survivor::Behind { backed_up: 50 })] {
+        let child = Recovery { id: 2, position: ERA + 2 * SKIP_STEP, timeline: Some(timeline), ..lagging };
+        let now = Ending {
+            positions: [(1, lagging.position), (2, child.position)].into(),
+            recoveries: [(1, vec![lagging]), (2, vec![child])].into(),
+            ..Ending::default()
+        };
+        assert_eq!(relate_logs(&then, &now, 2, 1, false), Relation::Forked(expected));
+    }
+}
+
+#[test]
 fn a_survivor_of_0_6_is_judged_by_its_leader_its_position_and_its_last_write() {
     let position = 2 * SKIP_STEP + 500;
     let recovery = Recovery { position, survived_position: 40, survived_term: 3, ..Recovery::default() };
