@@ -7,7 +7,7 @@ use http::Method;
 
 use super::backup_pages::Terminal;
 use super::shapes::until_succeeds;
-use super::survivors::Model;
+use super::survivors::{Model, SCHEDULE, until_lost_writes_are_owed};
 use crate::cluster::backup::records;
 
 /// The HTTP status of a get for each of two partitions, of a key that is never written.
@@ -164,6 +164,34 @@ async fn an_earlier_file_leaves_a_repaired_partition_alone() {
             );
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_survivor_does_not_hide_that_the_newest_backup_lacks_a_partition() {
+    let (folder, mut model) = (tempfile::tempdir().unwrap(), Model::default());
+    let mut old = Cluster::start(relaxed(3, 2).fixed(&[&["1=1"], &["2=1"]])).await;
+    old.wait_for_version("0.5").await;
+    let terminal = Terminal::new(folder.path(), &old, "");
+    model.write(&old, 2, "a=1").await;
+    terminal.until_succeeds(SCHEDULE).await;
+    old.lose_disk(2);
+    old.restart(2);
+    until_succeeds(&old, "cluster accept-loss --partition 2 --yes").await;
+    until_succeeds(&old, "health").await;
+    until_lost_writes_are_owed(&old, true).await;
+    terminal.succeeds(&format!("{SCHEDULE} 2>&1")).await;
+    model.write(&old, 1, "b=1").await;
+    terminal.succeeds("evenkeel backup survivor --partition 1 2>&1").await;
+    drop(old);
+
+    let new = Cluster::start(relaxed(1, 2).gateway("routing.await_restore", "true")).await;
+    let terminal = Terminal::new(folder.path(), &new, "");
+    let restore = "evenkeel restore /backup --survivors survivor";
+    let refused = terminal.fails(restore).await;
+    let before = refused.split_once("before that, add ").and_then(|(_, rest)| rest.split_once(". "));
+    let said = terminal.succeeds(&format!("{restore} {} 2>&1", before.expect(&refused).0)).await;
+    assert!(!said.contains("warning"), "{said}");
+    assert_eq!((statuses(&new).await, records(&new.client()).await), (vec![404, 404], model.0));
 }
 
 #[tokio::test(flavor = "multi_thread")]

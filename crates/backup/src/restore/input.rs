@@ -148,7 +148,7 @@ impl Input {
         for part in self.survivors.check(on_line)? {
             if let Some((_, time)) = until.filter(|(_, time)| part.at() > *time && !is_continued) {
                 note(format_args!(
-                    "warning: --until does not apply to {}, which has later writes and deletes; for the state at {time}, leave --survivors out",
+                    "note: --until {time} chooses only the backup, so the later writes and deletes of {} are restored too",
                     part.name
                 ));
             }
@@ -243,9 +243,18 @@ impl Backup {
     pub fn may_lack(&self) -> BTreeMap<u32, String> {
         let mut all = BTreeMap::<u32, Vec<String>>::new();
         let unrestored = self.combined.unrestored();
-        let said = self.combined.sources.iter().flat_map(|source| source.last().may_lack());
-        for (partition, why) in said.filter(|(id, why)| why != UNREPAIRED || unrestored.contains(id)) {
-            all.entry(partition).or_default().push(why);
+        for source in &self.combined.sources {
+            for (partition, why) in source.last().may_lack() {
+                if why != UNREPAIRED || unrestored.contains(&partition) {
+                    // The file need not be the one that gives the partition.
+                    let why = if self.combined.sources.len() > 1 {
+                        format!("in {}, {why}", source.name)
+                    } else {
+                        why
+                    };
+                    all.entry(partition).or_default().push(why);
+                }
+            }
         }
         all.into_iter().map(|(partition, causes)| (partition, causes.join("; "))).collect()
     }
@@ -275,8 +284,10 @@ impl Backup {
                 listed(&missing)
             ));
         }
-        if let Some(Ok(Some(Loss { before, partitions, .. }))) =
-            self.directory.as_ref().map(|it| it.last_loss(last, |id, _| is_wanted(id)))
+        if let Some(Ok(Some(Loss { before, partitions, .. }))) = self
+            .directory
+            .as_ref()
+            .map(|it| it.last_loss(last, |id, _| is_wanted(id) && self.combined.is_from_backup(id)))
         {
             note(format_args!(
                 "warning: partition {} lost data before this backup. Unless that was restored in time, only the \

@@ -231,6 +231,11 @@ impl Restorer<'_> {
         }
         let until = input.until.as_ref().map(|(_, time)| *time);
         let backup = input.check(mark.as_ref())?;
+        if let (Some(directory), None, true) = (&backup.directory, until, is_awaited) {
+            // Only now is it known which of the backup's lost partitions the other files replace.
+            let unrestored = backup.combined.unrestored();
+            directory.refuse_after_loss(|id| unrestored.contains(&id))?;
+        }
         let is_continued = mark.as_ref().is_some_and(|mark| mark.checksum == backup.checksum());
         match mark {
             Some(_) if is_continued => note("continuing the interrupted restore"),

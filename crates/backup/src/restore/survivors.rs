@@ -339,6 +339,12 @@ impl Combined {
         (1..=self.count).filter(move |id| share_keys((*id, self.count), (partition, count)))
     }
 
+    /// Whether the backup gives any keys of this partition of its own.
+    pub fn is_from_backup(&self, partition: u32) -> bool {
+        let mut sharing = self.sharing(partition, self.sources[0].last().partitions_at_end());
+        self.taken.is_empty() || self.taken.get(&0).is_some_and(|taken| sharing.any(|id| taken.contains(&id)))
+    }
+
     /// The end of the source that gives this partition.
     fn giver(&self, partition: u32) -> Option<&Summary> {
         let taken = self.taken.iter().find(|(_, ids)| ids.contains(&partition));
