@@ -5,14 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use evenkeel_input::{LineError, Property, parse_bool, yaml_properties};
 
 use super::Server;
-use super::names::{counterpart, squashed};
+use super::names::{counterpart, is_of_a_server, squashed};
 use super::placeholders::Names;
 use crate::error::one_line;
 
 /// The images that run Zeebe, without registry, owner and tag.
 const IMAGES: [&str; 2] = ["zeebe", "camunda"];
+/// Camunda's web applications, as images and as Spring's profiles. They have variables of Zeebe too.
+const WEB_APPLICATIONS: [&str; 2] = ["operate", "tasklist"];
 /// The fields of a service that matter here. They end its name, which may have dots.
-const FIELDS: [&str; 6] = ["environment", "image", "env_file", "volumes", "configs", "extends"];
+const FIELDS: [&str; 8] =
+    ["environment", "image", "env_file", "volumes", "configs", "extends", "command", "entrypoint"];
 /// The variables come after all documents of an `application.yaml`, and before the command's own.
 const VARIABLES_DOCUMENT: usize = usize::MAX - 1;
 /// Stands for a value that Compose could not complete. Spring's placeholders leave it unresolved too.
@@ -34,9 +37,9 @@ pub(super) fn settings(
 ) -> Result<(Vec<Property>, Vec<String>), LineError> {
     let mut services = services(file);
     services.retain(|service| service.runs() == Some(server));
-    // Camunda's image runs its other programs too.
-    if services.iter().any(|service| service.converted(server).next().is_some()) {
-        services.retain(|service| service.converted(server).next().is_some());
+    // Camunda's image runs other programs too, such as a job that prepares the volume.
+    if let Some(most) = services.iter().map(|service| service.signs_of_settings(server)).max() {
+        services.retain(|service| service.signs_of_settings(server) == most);
     }
     let Some((service, others)) = services.split_first() else {
         let line = file.iter().find(|found| found.name.starts_with("services")).map_or(1, |found| found.line);
@@ -46,7 +49,7 @@ pub(super) fn settings(
     };
     let mut assumptions: Vec<String> = service.differences(others, server).into_iter().collect();
     let mut properties = service.application_yaml(file)?;
-    if service.fields.keys().any(|field| field.starts_with("env_file") || field.starts_with("extends")) {
+    if service.has_variables_elsewhere() {
         assumptions.push(
             "the service's env_file and extends were not read; pass the output of `docker compose config`"
                 .into(),
@@ -97,6 +100,10 @@ fn services(file: &[Property]) -> Vec<Service<'_>> {
         let variable = Property { name: name.to_owned(), value, line: *line, document: VARIABLES_DOCUMENT };
         service.variables.push(variable);
     }
+    for service in &mut services {
+        let arguments = service.arguments();
+        service.variables.extend(arguments);
+    }
     services
 }
 
@@ -116,21 +123,59 @@ impl Service<'_> {
         self.variables.iter().rfind(|found| squashed(&found.name) == name).map(|found| found.value.as_str())
     }
 
+    /// The settings among Java's options and on the command line. They override variables, in this order.
+    fn arguments(&self) -> Vec<Property> {
+        let options =
+            self.variables.iter().filter(|found| found.name.contains("JAVA") && found.name.contains("OPT"));
+        let is_command = |field: &str| field.starts_with("entrypoint") || field.starts_with("command");
+        let commands = self.fields.iter().filter(|(field, _)| is_command(field)).map(|(_, text)| *text);
+        let words = options.map(|found| found.value.as_str()).chain(commands).flat_map(str::split_whitespace);
+        let setting = |word: &str| {
+            let word = word.replace(['"', '\''], "");
+            let (name, value) =
+                word.strip_prefix("--").or_else(|| word.strip_prefix("-D"))?.split_once('=')?;
+            is_of_a_server(name).then(|| Property {
+                name: name.to_owned(),
+                value: value.to_owned(),
+                line: 0,
+                document: VARIABLES_DOCUMENT,
+            })
+        };
+        words.filter_map(setting).collect()
+    }
+
+    /// Greater for a service with settings of `server` than for one that may have some in other files.
+    fn signs_of_settings(&self, server: Server) -> u8 {
+        match self.converted(server).next() {
+            Some(_) => 2,
+            None => u8::from(self.mounts_settings() || self.has_variables_elsewhere()),
+        }
+    }
+
+    fn has_variables_elsewhere(&self) -> bool {
+        self.fields.keys().any(|field| field.starts_with("env_file") || field.starts_with("extends"))
+    }
+
     /// `None` for another program.
     fn runs(&self) -> Option<Server> {
         let has_only_of =
             |server, other| self.converted(server).any(|found| key_of(&found.name, other).is_none());
-        let has_gateway_profile = self
-            .variable("SPRING_PROFILES_ACTIVE")
-            .is_some_and(|profiles| profiles.split(',').any(|profile| profile.trim() == "gateway"));
+        let profiles = self.variable("SPRING_PROFILES_ACTIVE").unwrap_or_default();
+        let has_profile = |name: &str| profiles.split(',').any(|profile| profile.trim() == name);
         let is_standalone =
             self.variable("ZEEBE_STANDALONE_GATEWAY").is_some_and(|is| parse_bool(is).is_ok_and(|is| is));
         let image =
             self.fields.get("image").and_then(|image| image.rsplit('/').next()?.split([':', '@']).next());
+        if WEB_APPLICATIONS.into_iter().any(|name| image == Some(name) || has_profile(name))
+            && !has_profile("broker")
+            && !has_profile("gateway")
+        {
+            return None;
+        }
         let is_zeebe = image.is_some_and(|image| IMAGES.contains(&image))
             || self.converted(Server::Broker).next().is_some();
         if is_standalone
-            || is_zeebe && has_gateway_profile
+            || is_zeebe && has_profile("gateway")
             || has_only_of(Server::Gateway, Server::Broker) && !has_only_of(Server::Broker, Server::Gateway)
         {
             return Some(Server::Gateway);

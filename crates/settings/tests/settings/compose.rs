@@ -28,8 +28,40 @@ fn a_services_variables_give_the_same_as_lines() {
         "environment:\n  - ZEEBE_BROKER_CLUSTER_PARTITIONSCOUNT=6",
         "environment:\n  ZEEBE_BROKER_CLUSTER_PARTITIONSCOUNT: \"6\"",
         "environment:\n  <<: { zeebe.broker.cluster.partitionsCount: 6 }\nvolumes: [zeebe:/usr/local/zeebe/data]",
+        "command: ['--zeebe.broker.cluster.partitionsCount=6']\nenvironment: [ZEEBE_BROKER_CLUSTER_PARTITIONSCOUNT=2]",
+        "entrypoint: sh -c 'bin/broker --verbose --zeebe.broker.cluster.partitionsCount=6'",
     ] {
         assert_eq!(converted(&with_service(lines), &[]), expected, "{lines}");
+    }
+}
+
+#[test]
+fn javas_options_override_variables() {
+    let lines = "environment:\n  JAVA_TOOL_OPTIONS: -Xmx1g -Dzeebe.broker.cluster.partitionsCount=6\n  \
+                 ZEEBE_BROKER_CLUSTER_PARTITIONSCOUNT: 2";
+    assert_eq!(partitions(&converted(&with_service(lines), &[])), Some(6));
+}
+
+#[test]
+fn camundas_other_programs_are_not_the_broker() {
+    for other in [
+        "{ image: camunda/camunda, entrypoint: [chown, '1001', /data], volumes: ['data:/data'] }",
+        "{ image: camunda/camunda, environment: [SPRING_PROFILES_ACTIVE=operate, CAMUNDA_CLUSTER_NAME=prod] }",
+        "{ image: 'camunda/tasklist:8.8', environment: [CAMUNDA_CLUSTER_NAME=prod] }",
+    ] {
+        let text = format!(
+            "
+services:
+  first: {other}
+  orchestration:
+    image: camunda/camunda
+    environment: ['SPRING_PROFILES_ACTIVE=broker,operate']
+    configs: [{{ source: own, target: /usr/local/camunda/config/application.yaml }}]
+configs:
+  own: {{ content: 'camunda.cluster.partition-count: 6' }}
+"
+        );
+        assert_eq!(partitions(&converted(&text, &[])), Some(6), "{other}");
     }
 }
 
