@@ -10,6 +10,7 @@ use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::note;
 use evenkeel_broker::config::exporters::ExporterOptions;
 use evenkeel_input::read_text;
+use evenkeel_server::traces::redacted_endpoint;
 use evenkeel_settings::zeebe::{self, Conversion, INPUT_BYTES_MAX};
 use evenkeel_settings::{Settings, SettingsArgs, environment, render};
 use serde_json::json;
@@ -74,9 +75,14 @@ pub fn run(action: &Action) -> Result<(), Failure> {
         Action::Print(Server::Broker(sources)) => {
             let mut settings = sources.load()?;
             settings.exporters.iter_mut().for_each(ExporterOptions::redact);
+            settings.traces.endpoint = redacted_endpoint(&settings.traces.endpoint);
             rendered(&settings, sources.output)
         }
-        Action::Print(Server::Gateway(sources)) => rendered(&sources.load()?, sources.output),
+        Action::Print(Server::Gateway(sources)) => {
+            let mut settings = sources.load()?;
+            settings.traces.endpoint = redacted_endpoint(&settings.traces.endpoint);
+            rendered(&settings, sources.output)
+        }
         Action::Validate(Server::Broker(sources)) => {
             report_validation("broker", sources.load()?.check(), sources.output)
         }

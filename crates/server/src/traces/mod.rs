@@ -25,7 +25,7 @@ mod spans;
 pub use context::{TRACEPARENT, TraceContext};
 pub use current::{current, event, note, within};
 pub use layer::{TraceLayer, Traced};
-pub use options::{TracesOptions, check_endpoint, check_ratio};
+pub use options::{TracesOptions, check_endpoint, check_ratio, redacted_endpoint};
 pub use spans::{Kind, Span, begin, finish, is_on, start};
 
 /// The sender of the spans, as collectors show it.
@@ -43,7 +43,7 @@ pub struct Service {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("traces.endpoint = {endpoint:?}: {problem}")]
 pub struct StartError {
-    /// The endpoint as it was set.
+    /// The endpoint, without any password.
     pub endpoint: String,
     /// The reason.
     pub problem: String,

@@ -31,7 +31,7 @@ pub fn start(options: &TracesOptions, _sample_ratio: f64, _service: Service) -> 
         return Ok(());
     }
     Err(StartError {
-        endpoint: options.endpoint.clone(),
+        endpoint: super::redacted_endpoint(&options.endpoint),
         problem: "this program was built without traces; leave it empty, or build with --features traces"
             .into(),
     })

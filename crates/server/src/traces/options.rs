@@ -12,6 +12,11 @@ pub struct TracesOptions {
     pub endpoint: String,
 }
 
+/// The endpoint, unless it has a user, who may be followed by a password.
+pub fn redacted_endpoint(endpoint: &str) -> String {
+    if endpoint.contains('@') { "(removed)" } else { endpoint }.to_owned()
+}
+
 /// Refuses addresses at which no collector can be.
 ///
 /// # Errors
@@ -23,7 +28,7 @@ pub fn check_endpoint(options: &TracesOptions) -> Result<(), OptionsError> {
     let refuse = |problem: &str, remedy: &str| {
         Err(OptionsError {
             key: "traces.endpoint",
-            value: format!("{:?}", options.endpoint),
+            value: format!("{:?}", redacted_endpoint(&options.endpoint)),
             problem: problem.into(),
             remedy: remedy.into(),
         })
@@ -77,6 +82,8 @@ mod tests {
             let error = check(endpoint).unwrap_err().to_string();
             assert!(error.starts_with(&format!("traces.endpoint = {endpoint:?}: ")), "{error}");
         }
+        let error = check("https://user:secret@collector:4317").unwrap_err().to_string();
+        assert!(!error.contains("secret"), "{error}");
         let taken = check("http://127.0.0.1:4317");
         assert_eq!(taken.is_ok(), cfg!(feature = "otlp"), "{taken:?}");
         assert!([0.0, 0.5, 1.0].map(check_ratio).iter().all(Result::is_ok));

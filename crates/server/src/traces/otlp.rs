@@ -67,7 +67,10 @@ pub fn start(options: &TracesOptions, sample_ratio: f64, service: Service) -> Re
         .with_endpoint(&options.endpoint)
         .with_timeout(SEND_TIMEOUT)
         .build()
-        .map_err(|error| StartError { endpoint: options.endpoint.clone(), problem: error.to_string() })?;
+        .map_err(|error| StartError {
+            endpoint: super::redacted_endpoint(&options.endpoint),
+            problem: error.to_string(),
+        })?;
     let batches = BatchConfigBuilder::default()
         .with_max_queue_size(QUEUE_SPANS_MAX)
         .with_scheduled_delay(SEND_AFTER)
