@@ -27,8 +27,12 @@ pub fn relaxed(spec: Spec) -> Spec {
 }
 
 /// For tests in which no broker fails: leaders change only when they are asked to.
+///
+/// A new cluster refuses votes for the moment in which only some brokers have its UUID. With two replicas, no third
+/// can elect another leader, so the candidate tries again after a lease. That must fit into the wait for the start.
 pub fn steady(spec: Spec) -> Spec {
-    spec.broker("raft.lease", ENDLESS_LEASE).broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT)
+    let lease = if spec.brokers == 2 { "30s" } else { ENDLESS_LEASE };
+    spec.broker("raft.lease", lease).broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT)
 }
 
 /// Waits until the dialog contains this text. A plan is made once, and counts a broker that is silent for a moment
